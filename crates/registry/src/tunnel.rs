@@ -113,9 +113,13 @@ impl TunnelRecord {
             let mut link = first.clone();
             link.name = peer_link(self.name.as_str(), *peer).parse().ok()?;
             link.encap.remote = Some(*peer);
-            link.mac = self
-                .mac
-                .map(|mac| Mac::derived(format!("{mac} {peer}").as_bytes()));
+            link.mac = self.mac.map(|mac| {
+                let seed = format!("{mac} {peer}");
+                match mac.is_for_port() {
+                    true => Mac::derived_for_port(seed.as_bytes()),
+                    false => Mac::derived(seed.as_bytes()),
+                }
+            });
             Some(link)
         });
         [first.clone()].into_iter().chain(further).collect()

@@ -21,6 +21,18 @@ impl Mac {
         Self([0x02, digest[0], digest[1], digest[2], digest[3], digest[4]])
     }
 
+    /// The same for a port of a bridge. A bridge without a fixed MAC takes the lowest of its ports' MACs
+    /// (`br_stp_recalculate_bridge_id` in net/bridge/br_stp_if.c), so this one is higher than any NIC's, as libvirt's are.
+    pub fn derived_for_port(seed: &[u8]) -> Self {
+        let digest = Md5::digest(seed);
+        Self([0xfe, 0xff, digest[0], digest[1], digest[2], digest[3]])
+    }
+
+    /// Whether it has the form of [`Self::derived_for_port`].
+    pub fn is_for_port(self) -> bool {
+        self.0.starts_with(&[0xfe, 0xff])
+    }
+
     /// pipework's `U:string`: the first ten hex digits of `echo $string | md5sum` behind
     /// `02` (the MACADDR case of the pipework script). The shell leaves one blank between
     /// words, and echo ends the line.

@@ -34,5 +34,5 @@ pub fn mac_in_network(network: &EngineNetwork, ifname: &IfName) -> Mac {
 }
 
 pub fn host_mac(owner: &Owner, cookie: u64) -> Mac {
-    Mac::derived(format!("host {owner} {cookie}").as_bytes())
+    Mac::derived_for_port(format!("host {owner} {cookie}").as_bytes())
 }

@@ -68,11 +68,15 @@ pub fn new(
     let bridge = bridge_of(netlink, spec.bridge.as_ref().filter(|_| !ovs))?;
     let below = underlay::find(netlink, spec)?;
     let seed = format!("tunnel {} {} {:?}", ctx.host, spec.name, below.local);
+    let mac = match spec.bridge {
+        Some(_) => Mac::derived_for_port(seed.as_bytes()),
+        None => Mac::derived(seed.as_bytes()),
+    };
     let single = TunnelRecord {
         state: State::Pending,
         chosen_local: below.local.filter(|_| spec.local.is_none()),
         dev: spec.dev.clone(),
-        mac: (spec.kind.has_frames() && !ovs).then(|| Mac::derived(seed.as_bytes())),
+        mac: (spec.kind.has_frames() && !ovs).then_some(mac),
         ovs,
         ovs_db: ctx.ovs_db.clone().filter(|_| ovs),
         bridge: spec.bridge.clone(),

@@ -39,6 +39,14 @@ impl Pair {
             outside,
         }
     }
+
+    /// A pair whose outside end becomes a port of a bridge, and must not change that bridge's MAC.
+    fn for_bridge(mark: &str, name: IfName) -> Self {
+        Self {
+            outside_mac: Mac::derived_for_port(format!("host {mark} {name}").as_bytes()),
+            ..Self::new(mark, name.clone(), name)
+        }
+    }
 }
 
 /// The router's link into the VLAN of a network.
@@ -122,7 +130,7 @@ impl Networks {
                 inside.insert(Item::Up(name.clone()));
                 legs.push(Leg {
                     network: network.clone(),
-                    pair: Pair::new(&mark, name.clone(), name),
+                    pair: Pair::for_bridge(&mark, name),
                     bridge,
                     vlan,
                 });
