@@ -423,10 +423,7 @@ impl Stray {
             parent: parent.name.parse()?,
             host_shim: false,
         };
-        let kind = match mode.shares_mac() {
-            true => LinkKind::Ipvlan,
-            false => LinkKind::Macvlan,
-        };
+        let kind = mode.kind();
         let is_made = parent.alias == Some(auto_vlan(Some(ctx.store_id()?)));
         match (parent.vlan, at(parent.peer).filter(|_| is_made)) {
             (Some((id, _)), Some(below)) => plug(kind, &below.name, Some(id), Some(nic)),

@@ -205,6 +205,22 @@ fn links_without_a_record_stay_and_are_adopted() {
 }
 
 #[test]
+fn a_macvlan_in_mode_passthru_is_adopted_as_a_macvlan() {
+    let host = Host::new();
+    host.container("db");
+    host.sh("ip link add nic0 up type veth peer name far0 && ip link set far0 up");
+    all(
+        &host,
+        &["attach netns:db macvlan:nic0 10.1.0.1/24 --mode passthru"],
+    );
+    take(&host, &["/attachments/", "/users/"]);
+    host.sh("rm -r /run/netpipe/journal");
+
+    all(&host, &["check --repair", "check"]);
+    assert_eq!(host.netpipe("list --json").json()[0]["kind"], "macvlan");
+}
+
+#[test]
 fn so_are_the_links_of_tenants() {
     let host = Host::new();
     for name in ["web", "twin", "new"] {
