@@ -14,7 +14,7 @@ use netpipe_context::records::membership::File;
 use netpipe_plan::router::names;
 use netpipe_spec::{Exit, HOST_WORD, NETNS_DIR, TenantName};
 use netpipe_sys::netns::Netns;
-use netpipe_tenants::{Part, Scope, access, host_member, lookup};
+use netpipe_tenants::{Part, Scope, access, host_member, lookup, nat};
 
 /// NAT is an object while a network needs it, or something is left of it. So is the host's part as a member.
 pub(super) fn nat(ctx: &Context) -> Result<Objects> {
@@ -97,6 +97,9 @@ impl Object for Part {
                 let bridges = Topic::links(nat.gateways.iter().map(|(_, bridge, _)| bridge));
                 let mut all = [bridges, vec![Topic::Firewall, Topic::Routing]].concat();
                 all.extend(Topic::links(served.exits.values().filter_map(Exit::link)));
+                if nat::engines::has_unknown_bridge(ctx).unwrap_or(true) {
+                    all.push(Topic::BridgePorts);
+                }
                 // Its tunnels have no records.
                 if ctx.has_switch() {
                     all.extend(Topic::switch(ctx.ovs_db()));

@@ -123,11 +123,25 @@ impl Podman {
 
     /// The files of the networks that have netpipe as their driver, with their contents.
     pub(super) fn driven(&self) -> BTreeMap<PathBuf, Value> {
+        self.read_networks(DRIVER)
+    }
+
+    /// The bridges of Podman's own networks.
+    pub fn list_bridges(&self) -> Vec<String> {
+        let networks = self.read_networks("bridge").into_values();
+        // The bridge of such a network is the user's own.
+        let managed = networks.filter(|it| it["options"]["mode"] != "unmanaged");
+        managed
+            .filter_map(|it| Some(it["network_interface"].as_str()?.to_owned()))
+            .collect()
+    }
+
+    fn read_networks(&self, driver: &str) -> BTreeMap<PathBuf, Value> {
         let files = fs::read_dir(&self.networks).into_iter().flatten().flatten();
         let files = files.map(|file| file.path());
         let files = files.filter(|path| path.extension().is_some_and(|end| end == "json"));
         let read = files.map(|path| (json_in(&path), path));
-        read.filter(|(network, _)| network["driver"] == DRIVER)
+        read.filter(|(network, _)| network["driver"] == driver)
             .map(|(network, path)| (path, network))
             .collect()
     }
