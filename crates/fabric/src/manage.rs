@@ -106,13 +106,16 @@ impl Timers {
     ) -> Vec<Host> {
         self.starts.retain(|key| records.with_key(key).is_some());
         let (mut hosts, now) = (Vec::new(), Instant::now());
+        let voters = members.into_iter().flatten().filter(|it| it.votes).count();
         for (name, (node, vtep)) in &records.0 {
             let is_live = name == own || live.contains(name);
             let is_lost = !is_live && since(&mut self.unreachable_since, name) >= LOST;
             let mut all = members.into_iter().flatten();
             let member = all.find(|member| Some(member.id) == node.member);
             let start = self.starts.note(node.key, node.manager, member, now);
-            let is_broken = start != Start::Fine || vtep.member_fails;
+            // The only voter answers this manager, so it has recovered. A replacement would be no safer.
+            let is_sole_voter = voters == 1 && member.is_some_and(|member| member.votes);
+            let is_broken = start != Start::Fine || vtep.member_fails && !is_sole_voter;
             hosts.push(Host {
                 name: name.clone(),
                 number: node.number,

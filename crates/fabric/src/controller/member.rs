@@ -27,6 +27,8 @@ const REPORTED: Duration = Duration::from_mins(1);
 pub(super) struct Health {
     /// The number of consecutive early exits, and the time of the last one.
     exits: Option<(usize, Instant)>,
+    /// The last exit with a failure.
+    crashed: Option<Instant>,
     checked: Option<Instant>,
     lags_since: Option<Instant>,
     /// Whether the member was stopped because it lags. Its clients then move to the other voters.
@@ -49,6 +51,11 @@ impl Health {
         let keeps_exiting =
             |(count, last): (usize, Instant)| count >= 3 && last.elapsed() < REPORTED;
         self.is_held || self.exits.is_some_and(keeps_exiting)
+    }
+
+    /// Whether the member has crashed or lagged so lately that the managers may have replaced it for that reason.
+    pub(super) fn has_failed(&self) -> bool {
+        self.is_held || self.crashed.is_some_and(|at| at.elapsed() < 10 * REPORTED)
     }
 
     /// While nobody answers, the store may need this member's vote, however slow the member is.
@@ -111,6 +118,9 @@ impl Controller {
                 // The member exits with 0 both when it is removed and on a signal. The store shows which.
                 Some(status) if status.success() && started.elapsed() < FAILED => return Ok(()),
                 Some(status) => {
+                    if !status.success() {
+                        self.health.crashed = Some(Instant::now());
+                    }
                     let before = self.health.exits.map_or(0, |(count, _)| count);
                     let count = before + usize::from(!status.success());
                     (self.health.exits, self.member) = (Some((count, Instant::now())), None);

@@ -342,13 +342,13 @@ impl Controller {
     /// Ends all that a removed host did for the fabric.
     fn withdraw(&mut self, own: &mut Membership) -> Result<()> {
         self.give_up_member("this host was removed")?;
-        self.resign(own)?;
+        daily::remove_all(&self.state_dir, own)?;
+        self.resign()?;
         self.change(own, |own| own.votes = false)
     }
 
-    /// Deletes everything that has or uses the CA's key.
-    fn resign(&self, own: &Membership) -> Result<()> {
-        daily::remove_all(&self.state_dir, own)?;
+    /// Deletes the CA's key and the certificate of a manager.
+    fn resign(&self) -> Result<()> {
         File::ManagerCertificate.remove(&self.state_dir)?;
         File::CaKey.remove(&self.state_dir)
     }
@@ -390,7 +390,11 @@ impl Controller {
                 // The next member begins with new data.
                 self.health = member::Health::default();
             } else {
-                self.resign(own)?;
+                // The backups have the CA's key too, but a failing store is the time when they are needed.
+                if !self.health.has_failed() {
+                    daily::remove_all(&state_dir, own)?;
+                }
+                self.resign()?;
             }
         }
         // Two managers of an earlier release can dismiss each other, and then nobody appoints a new one.
