@@ -236,13 +236,17 @@ impl Fabric {
                     control_port,
                     recover,
                 };
+                let changes_mtu = own.mtu.is_some();
                 let entered = enter(out, |it| {
                     netpipe_fabric::init(global, fixed, own.into(), it)
                 })?;
                 if entered.is_new {
                     warn_of_paths(&entered.ctx);
                 }
-                let admin = Admin::for_command(&entered.ctx, "create a token").ok();
+                // `status` suggests `--mtu`, and people paste the output of a remedy into reports.
+                let wants_token = entered.is_new || recover || !changes_mtu || out.is_json();
+                let admin = wants_token.then(|| Admin::for_command(&entered.ctx, "create a token"));
+                let admin = admin.and_then(Result::ok);
                 let token = admin.map(|admin| admin.token(DAY, None)).transpose()?;
                 let verb = if recover { "recovered" } else { "created" };
                 let is_new = entered.is_new || recover;

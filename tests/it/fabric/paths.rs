@@ -45,6 +45,29 @@ fn the_mtu_is_that_of_the_path_although_nobody_says_that_a_packet_is_too_big() {
     }
 }
 
+/// The store's own connections take the same path, and the containers run already.
+#[test]
+fn the_remedy_for_a_narrow_path_works_and_prints_no_token() {
+    let scene = Scene::joined(2, 2, "");
+    scene.tenant(1, "acme", "");
+    let all = [scene.guest(1, "acme", 5), scene.guest(2, "acme", 6)];
+    matrix(&all);
+
+    drop_at_router(&scene, "meta length > 1400");
+    tells(&scene, 2, &["netpipe fabric init --mtu 1400"]);
+    let remedy = scene.does(2, "fabric init --mtu 1400");
+    assert!(!remedy.out.contains("npf1-"), "{}", remedy.out);
+
+    for number in [1, 2] {
+        scene.settles(number, "h1");
+    }
+    for (from, to) in [(&all[0], &all[1]), (&all[1], &all[0])] {
+        for ip in &to.ips {
+            transfers(&from.container, &to.container, &ip.to_string());
+        }
+    }
+}
+
 #[test]
 fn trace_graph_and_metrics_show_the_other_host_and_its_fault() {
     let scene = Scene::joined(2, 2, "");
