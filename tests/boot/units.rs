@@ -258,3 +258,31 @@ fn queries_wait_for_the_next_dns_server_and_an_undo_brings_dockers_back() {
     machine.until("docker exec web nslookup -type=a web. | grep 'Address: 10.2.0.'");
     machine.no_unit_has_failed();
 }
+
+#[test]
+fn names_resolve_after_a_change_of_the_systemd_target() {
+    let machine = with_a_container();
+    let ask = "docker exec web nslookup -type=a web.netpipe.internal | grep 'Address: 10.2.0.'";
+    machine.until(ask);
+
+    machine.sh("systemctl -q enable docker containerd; systemctl isolate multi-user.target");
+    machine.sh("systemctl is-active netpipe-dns");
+    machine.until(ask);
+}
+
+#[test]
+fn a_restart_hands_no_large_range_of_ports_to_systemd() {
+    let machine = with_a_container();
+    machine.sh("netpipe network add shop; ip netns add sip
+        netpipe attach netns:sip net:shop -p 8080:80 -p 20001-21000:20001-21000/udp");
+    let is_bound = "ss -Hlun sport 21000 | grep . && ss -Hltn sport 8080 | grep .";
+    let socket = "ss -4Hltne sport 8080 | grep -o 'ino:[0-9]*'";
+    let range = "ss -4Hlune sport 21000 | grep -o 'ino:[0-9]*'";
+    machine.until(is_bound);
+    let before = [socket, range].map(|it| machine.sh(it));
+
+    machine.sh("systemctl restart netpipe-agent");
+    machine.until(is_bound);
+    assert_eq!(machine.sh(socket), before[0]);
+    assert_ne!(machine.sh(range), before[1]);
+}

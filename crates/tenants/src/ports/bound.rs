@@ -1,6 +1,6 @@
 //! The agent's sockets at the published ports. They carry no traffic, and only keep other programs from binding.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::{Mutex, OnceLock};
@@ -16,6 +16,9 @@ use netpipe_sys::{inherited, listeners, procfile};
 
 /// More sockets would delay a container's start, use up the ports of the host's clients, and fill systemd's store.
 const MOST: u64 = 2048;
+
+/// The most ports that survive a restart of the agent. systemd compares each socket that it gets with all that it has.
+const MOST_HANDED_OVER: usize = 128;
 
 /// None stands for a port that another socket had at the last attempt.
 type PortSockets = BTreeMap<(Transport, SocketAddr), Option<OwnedFd>>;
@@ -35,11 +38,33 @@ impl PortBinder {
 
 impl Drop for PortBinder {
     fn drop(&mut self) {
-        for (&(by, at), socket) in locked(self.0).iter() {
+        let held = locked(self.0);
+        let handed_over =
+            choose_handed_over(held.keys().map(|(by, at)| (*by, at.port())).collect());
+        for (&(by, at), socket) in held.iter() {
+            if !handed_over.contains(&(by, at.port())) {
+                continue;
+            }
             let keep = |it: &OwnedFd| inherited::keep(&name(by, at), it.as_fd());
             std::mem::forget(socket.as_ref().map(keep));
         }
     }
+}
+
+/// The ports whose sockets the next agent gets, the shortest ranges first. It binds the others again.
+fn choose_handed_over(ports: BTreeSet<(Transport, u16)>) -> BTreeSet<(Transport, u16)> {
+    let ports = Vec::from_iter(ports);
+    let ranges = ports.chunk_by(|a, b| a.0 == b.0 && a.1 + 1 == b.1);
+    let mut ranges = Vec::from_iter(ranges);
+    ranges.sort_by_key(|range| range.len());
+
+    let mut chosen = BTreeSet::new();
+    for range in ranges {
+        if chosen.len() + range.len() <= MOST_HANDED_OVER {
+            chosen.extend(range);
+        }
+    }
+    chosen
 }
 
 fn name(by: Transport, at: SocketAddr) -> String {
@@ -100,4 +125,16 @@ pub fn follow(ctx: &Context, published: &[AttachmentRecord]) -> Result<()> {
     }
     *held = wanted;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use netpipe_sys::firewall::Transport::{Tcp, Udp};
+
+    #[test]
+    fn a_large_range_is_not_handed_over() {
+        let few = [(Tcp, 80), (Tcp, 443), (Udp, 53), (Udp, 54), (Udp, u16::MAX)];
+        let all = (20001..=21000).map(|port| (Udp, port)).chain(few);
+        assert_eq!(super::choose_handed_over(all.collect()), few.into());
+    }
 }
