@@ -73,7 +73,8 @@ pub fn find_room_to_attach(ctx: &Context, name: &NetworkName, spec: &NetworkSpec
         record.network.as_ref() == Some(name)
             && target_state::is_abandoned_to_engines(ctx, record).unwrap_or(false)
     };
-    match ctx.registry()?.attachments()?.records.iter().any(is_gone) {
+    let has_gone = ctx.registry()?.attachments()?.records.iter().any(is_gone);
+    match has_gone || netpipe_tenants::services::admit::has_unused(ctx, name)? {
         true => Ok(()),
         false => room,
     }

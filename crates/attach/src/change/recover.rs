@@ -241,7 +241,8 @@ fn take_down(
     ctx.registry()?.free(record, &gone)
 }
 
-/// Frees the addresses of vanished targets in these address spaces. Returns whether it freed any.
+/// Frees the addresses of vanished targets in these address spaces, or else those of services without backends.
+/// Returns whether it freed any.
 pub fn make_room(ctx: &Context, spaces: &[NetworkName]) -> Result<bool> {
     let registry = ctx.registry()?;
     let mut freed = false;
@@ -255,6 +256,9 @@ pub fn make_room(ctx: &Context, spaces: &[NetworkName]) -> Result<bool> {
                 Err(error) if error.kind() == Kind::Unreachable => return Ok(freed),
                 Err(_) => {}
             }
+        }
+        if !freed {
+            freed = netpipe_tenants::services::admit::reclaim_unused(ctx, space, &[])?;
         }
     }
     Ok(freed)

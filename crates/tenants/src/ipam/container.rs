@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::network::{self, in_subnet};
+use crate::services::admit::choose_or_reclaim;
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::{Context, links};
 use netpipe_host::address::{self, Taker, Wanted, neighbours, occupied};
@@ -148,7 +149,8 @@ impl<'a> Request<'a> {
                 from_top: ctx.records.awaits_hosts()?,
                 ..Pool::new(self.name, self.spec, &used)
             };
-            let chosen = pool.choose(&ctx.registry()?, lost)?;
+            let chosen =
+                choose_or_reclaim(ctx, self.name, &[], || pool.choose(&ctx.registry()?, lost))?;
             let ips: Vec<_> = chosen.iter().map(IpNetwork::ip).collect();
             match self.take(&ips) {
                 Err(error) if error.kind() == Kind::Conflict => {}

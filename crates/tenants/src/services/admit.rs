@@ -116,7 +116,10 @@ pub fn foresee(
     for name in names {
         if ctx.registry()?.service(tenant, name)?.is_none() {
             Hosts::refuse_services(&older_hosts(ctx)?, name)?;
-            used.extend(choose(ctx, name, network, &used, 0)?.addresses);
+            match choose(ctx, name, network, &used, 0) {
+                Err(error) if error.kind() == Kind::Conflict && has_unused(ctx, network.0)? => {}
+                chosen => used.extend(chosen?.addresses),
+            }
         }
     }
     Ok(())
@@ -214,7 +217,10 @@ fn addresses(
         let record = match (earlier, network_of(backend, &networks)) {
             (Some(earlier), _) => earlier,
             (None, Some(network)) if network.1.tenant == backend.tenant => {
-                choose(ctx, name, network, &used, lost)?
+                let own = Vec::from_iter(backend.service_ids());
+                choose_or_reclaim(ctx, network.0, &own, || {
+                    choose(ctx, name, network, &used, lost)
+                })?
             }
             (None, _) => {
                 let why = format!("service `{name}` cannot be created: its network was removed");
@@ -263,6 +269,55 @@ fn choose(
         network: name.clone(),
         addresses,
     })
+}
+
+/// Runs `choose`, and if a network is full, runs it again after [`reclaim_unused`].
+pub fn choose_or_reclaim<T>(
+    ctx: &Context,
+    network: &NetworkName,
+    kept: &[ServiceId],
+    choose: impl Fn() -> Result<T>,
+) -> Result<T> {
+    match choose() {
+        Err(error) if error.kind() == Kind::Conflict && reclaim_unused(ctx, network, kept)? => {
+            choose()
+        }
+        chosen => chosen,
+    }
+}
+
+/// Frees the addresses that services without backends have in a full network, except those of the services `kept`.
+/// Returns whether it freed any.
+pub fn reclaim_unused(ctx: &Context, network: &NetworkName, kept: &[ServiceId]) -> Result<bool> {
+    let mut unused = list_unused(ctx, network)?;
+    unused.retain(|id| !kept.contains(id));
+    if unused.is_empty() {
+        return Ok(false);
+    }
+    Ok(!remove_unused(ctx, |id| unused.contains(id), &[])?.is_empty())
+}
+
+/// Whether [`reclaim_unused`] would free an address.
+pub fn has_unused(ctx: &Context, network: &NetworkName) -> Result<bool> {
+    Ok(!list_unused(ctx, network)?.is_empty())
+}
+
+fn list_unused(ctx: &Context, network: &NetworkName) -> Result<Vec<ServiceId>> {
+    // Neither the local copy nor a store that was just restored has all backends of other hosts.
+    let Some(registry) = ctx.records.current()? else {
+        return Ok(Vec::new());
+    };
+    let mut services = registry.services()?;
+    services.retain(|_, record| record.network == *network);
+    if services.is_empty() || ctx.records.awaits_hosts()? {
+        return Ok(Vec::new());
+    }
+
+    let backends = registry.backends()?;
+    Ok(services
+        .into_keys()
+        .filter(|id| backends.of(id).is_empty())
+        .collect())
 }
 
 /// Removes the chosen services that have no backends but `gone`, also from this host's routers, and returns them.

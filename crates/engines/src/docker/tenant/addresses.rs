@@ -22,6 +22,7 @@ use netpipe_registry::pool::Pool;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, NetworkName, NetworkSpec, overlap};
 use netpipe_sys::netns::Netns;
+use netpipe_tenants::services::admit::choose_or_reclaim;
 
 /// Chooses a container's addresses, given those that Docker has `offered`, after so many were `lost` to others.
 pub fn choose(
@@ -59,7 +60,9 @@ pub fn choose(
             from_top: around.is_some() || ctx.records.awaits_hosts()?,
             ..Pool::new(name, &spec, &[])
         };
-        chosen.extend(pool.choose(&registry, lost)?);
+        chosen.extend(choose_or_reclaim(ctx, name, &[], || {
+            pool.choose(&registry, lost)
+        })?);
     }
     Ok(chosen)
 }
