@@ -202,21 +202,24 @@ pub fn claim_compose_names(state_dir: &Path, socket: &Path, event: &EngineEvent)
                 &DnsRequest::Claim(project.clone(), service.clone()),
             );
         }
-        EngineEvent::Connected => {
-            let (state_dir, engine) = (state_dir.to_owned(), socket.display().to_string());
-            std::thread::spawn(move || {
-                let only = [("label", &[COMPOSE_SERVICE][..])];
-                let all = Engine::connect(Some(&engine))
-                    .and_then(|mut it| it.list(&only, &Interrupt::default()));
-                let stopped = all
-                    .iter()
-                    .flatten()
-                    .filter(|it| it.state != "running" && compose_alias(&it.labels).is_some());
-                for (project, service) in stopped.filter_map(|it| compose_names(&it.labels)) {
-                    agent::insist_on_dns::<()>(&state_dir, &DnsRequest::Claim(project, service));
-                }
-            });
-        }
+        EngineEvent::Connected => claim_stopped_services(state_dir, socket),
         _ => {}
     }
+}
+
+/// Does the same for the stopped containers, whose names the server keeps only while they are claimed again.
+pub fn claim_stopped_services(state_dir: &Path, socket: &Path) {
+    let (state_dir, engine) = (state_dir.to_owned(), socket.display().to_string());
+    std::thread::spawn(move || {
+        let only = [("label", &[COMPOSE_SERVICE][..])];
+        let all =
+            Engine::connect(Some(&engine)).and_then(|mut it| it.list(&only, &Interrupt::default()));
+        let stopped = all
+            .iter()
+            .flatten()
+            .filter(|it| it.state != "running" && compose_alias(&it.labels).is_some());
+        for (project, service) in stopped.filter_map(|it| compose_names(&it.labels)) {
+            agent::insist_on_dns::<()>(&state_dir, &DnsRequest::Claim(project, service));
+        }
+    });
 }

@@ -82,6 +82,8 @@ pub enum Key {
     Reboot,
     /// The connections that access lists have allowed before the agent's start.
     Connections,
+    /// The connections that a killed command has left with their old translation.
+    StaleFlows,
     /// The lease under which other hosts see this one and its announced addresses.
     Presence,
     /// The answer to another host that asks about this one.

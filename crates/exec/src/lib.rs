@@ -24,6 +24,7 @@ mod recorded_lease;
 mod refusal;
 mod router;
 pub mod shape;
+pub mod stale_flows;
 mod stand_in;
 mod steps;
 mod tunnel;

@@ -1,23 +1,19 @@
 //! Runs the steps in a tenant's router, and those of the host's NAT.
 
-use std::collections::BTreeSet;
 use std::io::ErrorKind;
-use std::net::IpAddr;
 use std::os::fd::AsFd;
-
-use ipnetwork::IpNetwork;
 
 use crate::apply::add_rules;
 use crate::refusal::{absent_is_done, added, refused};
+use crate::stale_flows::FlowFilter;
 use crate::{Executor, access, exit, overlay};
 use netpipe_base::{Context as _, Error, Result};
-use netpipe_plan::router::stale::{Stale, StaleFlows};
-use netpipe_plan::router::{Forward, Item, names};
+use netpipe_plan::router::stale::Stale;
+use netpipe_plan::router::{Item, names};
 use netpipe_plan::{RouterStep, Side, Within};
 use netpipe_resolve::router::OpenRouter;
 use netpipe_spec::{IfName, birth_group};
-use netpipe_sys::conntrack::{self, Flow};
-use netpipe_sys::firewall::{self, Edit, Element, Family, Layer, NftTable, Transport};
+use netpipe_sys::firewall::{self, Layer, NftTable};
 use netpipe_sys::link::{self, NewVeth};
 use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 use netpipe_sys::netns::Netns;
@@ -40,7 +36,7 @@ impl Executor<'_> {
             self.indices.clear();
         }
         let Within::Router(name) = within else {
-            return run(self.host, step, peer);
+            return run_and_clean_up(self.host, within, step, peer);
         };
         if self.router.as_ref().is_none_or(|(open, _)| open != name) {
             self.router = OpenRouter::open(name)?.map(|router| (name.clone(), router));
@@ -53,13 +49,27 @@ impl Executor<'_> {
         };
         let done = match step {
             RouterStep::AddTunnel(tunnel) => overlay::add(self.host, tunnel, netns).map(|()| true),
-            _ => netns.run(|| {
-                let changed = run(netlink, step, peer)?;
-                forget_rerouted(step).map(|()| changed)
-            })?,
+            _ => netns.run(|| run_and_clean_up(netlink, within, step, peer))?,
         };
         done.map_err(|error| error.while_doing(&format!("in router `{name}`")))
     }
+}
+
+fn run_and_clean_up(
+    netlink: &mut NetlinkSocket,
+    within: &Within,
+    step: &RouterStep,
+    peer: Option<&Netns>,
+) -> Result<bool> {
+    let changed = run(netlink, step, peer)?;
+    let is_cleanup_itself = matches!(step, RouterStep::Exit(_));
+    if changed
+        && !is_cleanup_itself
+        && let Some(stale) = FlowFilter::after(within, step)
+    {
+        stale.delete(netlink)?;
+    }
+    Ok(changed)
 }
 
 /// Runs a step in the namespace of this thread, which `netlink` belongs to.
@@ -109,31 +119,22 @@ fn run(netlink: &mut NetlinkSocket, step: &RouterStep, peer: Option<&Netns>) -> 
         }
         RouterStep::WholeChecksums(port) => ethtool::set_tx_checksum(port, false)
             .or_failed(|| format!("cannot turn off the checksum offload of `{port}`"))?,
-        RouterStep::WriteTable {
-            table,
-            before,
-            translated,
-        } => {
-            if !write_table(table)? {
-                return Ok(false);
-            }
-            let gone = before.difference(&table.elements);
-            forget(netlink, gone, &table.elements, translated)?;
-        }
-        RouterStep::DelTable(name, before) => {
+        RouterStep::WriteTable { table, .. } => return write_table(table),
+        RouterStep::DelTable(name, _) => {
             NftTable::delete(name).map_err(|error| no_table(name, error))?;
-            forget(netlink, before, [], &[])?;
         }
         RouterStep::EditTable {
             name,
             edit,
             is_quiet,
-        } => edit_table(netlink, name, edit, *is_quiet)?,
-        RouterStep::PatchTable(patch, Stale::Flows(stale)) => {
+        } => {
+            edit.apply(name, *is_quiet)
+                .map_err(|error| no_table(name, error))?;
+        }
+        RouterStep::PatchTable(patch, Stale::Flows(_)) => {
             patch
                 .apply()
                 .map_err(|error| no_table(patch.table(), error))?;
-            forget_flows(stale)?;
         }
         RouterStep::PatchTable(patch, Stale::Holders(stale)) => access::patch(patch, stale)?,
         RouterStep::Exit(step) => return exit::run(netlink, step),
@@ -141,12 +142,6 @@ fn run(netlink: &mut NetlinkSocket, step: &RouterStep, peer: Option<&Netns>) -> 
         RouterStep::DelRules(rules) => firewall::remove_all(rules)?,
     }
     Ok(true)
-}
-
-fn edit_table(netlink: &mut NetlinkSocket, name: &str, edit: &Edit, is_quiet: bool) -> Result<()> {
-    let done = edit.apply(name, is_quiet);
-    done.map_err(|error| no_table(name, error))?;
-    forget(netlink, &edit.gone, &edit.new, &[])
 }
 
 /// Returns false if the kernel lacks the table's family.
@@ -169,38 +164,6 @@ fn add_port(netlink: &mut NetlinkSocket, veth: &NewVeth<'_>) -> Result<()> {
     };
     let what = || format!("cannot create `{port}` and its peer `{name}`");
     made.map(drop).map_err(|error| refused(what(), error))
-}
-
-/// Deletes the entries of connection tracking that a patch has made stale, in the namespace of this thread. UDP has
-/// no end, so a client would otherwise keep a backend that has left. An unanswered TCP connection stays for two
-/// minutes, and would lead each new connection from its client's port to the dead backend.
-fn forget_flows(stale: &StaleFlows) -> Result<()> {
-    let is_stale = |flow: &Flow| stale.has(flow.transport, flow.destination, flow.answerer);
-    for family in stale.families() {
-        conntrack::forget_udp(family, is_stale)
-            .and_then(|_| conntrack::forget_unanswered(family, is_stale))
-            .or_failed(|| "cannot delete stale entries of connection tracking".into())?;
-    }
-    Ok(())
-}
-
-/// Deletes the outbound UDP flows to a subnet that the tenant has just got, in the namespace of this thread. A flow
-/// keeps the translation of its first packet for as long as its client sends.
-fn forget_rerouted(step: &RouterStep) -> Result<()> {
-    let RouterStep::Add(Item::Route(route)) = step else {
-        return Ok(());
-    };
-    let subnet = route.to;
-    // The search takes milliseconds, which neither a container's route nor a new router may cost.
-    let is_subnet = subnet.prefix() > 0 && subnet != subnet.ip().into();
-    if !is_subnet || conntrack::usage().is_none_or(|it| it.entries == 0) {
-        return Ok(());
-    }
-    let is_stale =
-        |flow: &Flow| flow.is_source_translated && subnet.contains(flow.destination.ip());
-    conntrack::forget_udp(Family::of(subnet.ip()), is_stale)
-        .map(drop)
-        .or_failed(|| "cannot delete stale entries of connection tracking".into())
 }
 
 fn no_table(name: &str, error: KernelError) -> Error {
@@ -282,47 +245,4 @@ fn delete(netlink: &mut NetlinkSocket, item: &Item) -> KernelResult<bool> {
         }
         _ => Ok(false),
     }
-}
-
-/// Deletes the connections that the kernel would go on treating by the earlier rules: those through a port
-/// that is gone, and of UDP, which has no end, those that a new port or `translated` should have had.
-fn forget<'f>(
-    netlink: &mut NetlinkSocket,
-    gone: impl IntoIterator<Item = &'f Element>,
-    new: impl IntoIterator<Item = &'f Element>,
-    translated: &[IpNetwork],
-) -> Result<()> {
-    let mut new = Vec::from_iter(new.into_iter().filter_map(Forward::from_element));
-    // A port whose tenant has only got a private address keeps its connections to the link-local one.
-    let kept = BTreeSet::from_iter(new.iter().filter_map(|port| port.link_local()));
-    let gone = gone.into_iter().filter_map(Forward::from_element);
-    let gone = gone.filter(|port| !kept.contains(port));
-    let gone = gone.flat_map(|port| port.link_local().into_iter().chain([port]));
-    let gone = BTreeSet::from_iter(gone.map(|port| (port.transport, port.port, port.to)));
-    new.retain(|port| port.transport == Transport::Udp);
-    if gone.is_empty() && new.is_empty() && translated.is_empty() {
-        return Ok(());
-    }
-    let cannot = || "cannot delete stale entries of connection tracking".to_owned();
-    let own = addr::list(netlink).or_failed(cannot)?;
-    let is_own = |ip: IpAddr| ip.is_loopback() || own.iter().any(|held| held.ip.ip() == ip);
-    let is_inside = |ip: IpAddr| translated.iter().any(|subnet| subnet.contains(ip));
-    let is_stale = |flow: &Flow| {
-        let to = flow.destination;
-        let should_lead = |forward: &Forward| {
-            forward.port == to.port()
-                && forward.to.is_ipv6() == to.is_ipv6()
-                && forward
-                    .address
-                    .map_or_else(|| is_own(to.ip()), |own| own == to.ip())
-                && flow.answerer != forward.to
-                && forward.link_local().is_none_or(|it| it.to != flow.answerer)
-        };
-        let leaves =
-            || is_inside(flow.source.ip()) && !is_inside(flow.answerer.ip()) && !is_own(to.ip());
-        gone.contains(&(flow.transport, to.port(), flow.answerer))
-            || flow.transport == Transport::Udp
-                && (new.iter().any(should_lead) || !flow.is_source_translated && leaves())
-    };
-    conntrack::forget(is_stale).map(drop).or_failed(cannot)
 }

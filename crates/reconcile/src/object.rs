@@ -100,6 +100,8 @@ pub enum Topic {
     /// The container or namespace that has this name at the moment.
     Target(Target),
     File(PathBuf),
+    /// Any file in this directory.
+    Directory(PathBuf),
     /// The server of Open vSwitch's database; its bridges and ports count as links.
     Switch(OvsdbRemote),
 }

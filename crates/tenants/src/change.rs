@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::flow_notes::HeldNote;
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
@@ -161,6 +162,18 @@ fn run(ctx: &Context, changes: Vec<Change>, focus: Focus<'_>) -> Result<()> {
     if changes.is_empty() {
         return Ok(());
     }
+    let steps = changes.iter().flat_map(|change| &change.steps).flatten();
+    let note = HeldNote::write(ctx, steps);
+
+    let outcome = run_steps(ctx, changes, focus);
+    if let Some(note) = note.filter(|_| outcome.is_err()) {
+        // The first error tells more.
+        let _ = note.clean_up(ctx);
+    }
+    outcome
+}
+
+fn run_steps(ctx: &Context, changes: Vec<Change>, focus: Focus<'_>) -> Result<()> {
     let mut host = ctx.host_netlink()?;
     let mut executor = Executor::new(&mut host, None, &ctx.interrupt);
     let mut outcome = Ok(());

@@ -6,7 +6,8 @@
 //! come before any tunnel, and before NAT, which would let a container send as this host. NAT's rules come before
 //! an uplink, which they keep from the host's services, and are removed after the last one.
 //!
-//! Nothing here has a record of its own, so each comparison also finishes what a crash has left.
+//! Nothing here has a record of its own, so each comparison also finishes what a crash has left. Only stale
+//! connections need [notes](flow_notes) for that.
 
 use std::collections::BTreeSet;
 use std::slice::from_ref;
@@ -20,7 +21,7 @@ use crate::reused;
 use crate::router::compare::Leeway;
 use crate::router::leg;
 use crate::served::{Named, Networks};
-use crate::{access, host_member, hub, lookup, nat, router, services, tables};
+use crate::{access, flow_notes, host_member, hub, lookup, nat, router, services, tables};
 use netpipe_base::{Kind, Result};
 use netpipe_context::Context;
 use netpipe_exec::overlay;
@@ -109,7 +110,14 @@ pub fn plan_to(ctx: &Context, part: &Part, depth: Depth) -> Result<Plan> {
     let served = || lookup::networks(ctx);
     Ok(match part {
         Part::Hub => hub::compare::plan(ctx)?.into(),
-        Part::Nat => nat::compare::plan(ctx, &served()?, true)?,
+        Part::Nat => {
+            let mut plan = nat::compare::plan(ctx, &served()?, true)?;
+            if flow_notes::has_abandoned(ctx) {
+                let line = "an interrupted command has left connections with their old translation";
+                plan.changes.push(Change::new(line.into(), Vec::new()));
+            }
+            plan
+        }
         Part::Member => host_member::compare::plan(ctx)?.into(),
         Part::Router(name) => router::compare::plan(ctx, &served()?, name, &[], leeway)?.into(),
     })
@@ -120,6 +128,12 @@ pub fn plan_to(ctx: &Context, part: &Part, depth: Depth) -> Result<Plan> {
 /// To undo it, put the earlier records back and converge again. The caller may hold the locks of targets, but
 /// those of links only with [`Scope::NewAttachments`], [`Scope::Linked`] and [`Scope::Attachments`].
 pub fn converge(ctx: &Context, scope: Scope<'_>) -> Result<bool> {
+    // This comes first, so that no freed address or port is used again while flows still lead there.
+    let has_cleaned_up = flow_notes::finish_abandoned(ctx)?;
+    Ok(converge_scope(ctx, scope)? || has_cleaned_up)
+}
+
+fn converge_scope(ctx: &Context, scope: Scope<'_>) -> Result<bool> {
     match scope {
         Scope::Host => host(ctx),
         Scope::Part(Part::Hub) => ctx.lock_routes().and_then(|_lock| hub::compare::run(ctx)),

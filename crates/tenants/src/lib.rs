@@ -13,6 +13,7 @@ pub mod drain;
 pub mod exit;
 mod exposure;
 pub mod firewall;
+pub mod flow_notes;
 pub mod host_member;
 pub mod hub;
 mod inside;

@@ -60,6 +60,14 @@ impl Watches {
             Some(topic)
         })
     }
+
+    /// Watches all files of a directory that exists.
+    pub fn add_directory(&self, path: &Path) -> Option<Topic> {
+        let directory = path.canonicalize().ok()?;
+        let watch = self.inotify.add_watch(&directory, watch::CHANGES).ok()?;
+        locked(&self.directories).insert(watch, directory.clone());
+        Some(Topic::Directory(directory))
+    }
 }
 
 struct Source {
@@ -154,9 +162,10 @@ impl Source {
         for event in self.watches.inotify.read_events().unwrap_or_default() {
             self.overflowed |= event.mask.contains(AddWatchFlags::IN_Q_OVERFLOW);
             let directories = locked(&self.watches.directories);
-            let file = directories.get(&event.wd).zip(event.name);
-            let topic = file.map(|(directory, name)| Topic::File(directory.join(name)));
-            self.changed.extend(topic);
+            if let Some((directory, name)) = directories.get(&event.wd).zip(event.name) {
+                self.changed.insert(Topic::File(directory.join(name)));
+                self.changed.insert(Topic::Directory(directory.clone()));
+            }
         }
         Ok(())
     }

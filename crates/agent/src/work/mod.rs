@@ -42,7 +42,7 @@ use netpipe_registry::cache::RecordCache;
 use netpipe_store::own_member;
 use netpipe_sys::lock::OwnLock;
 use netpipe_sys::signal::Interrupt;
-use netpipe_tenants::connections;
+use netpipe_tenants::{connections, flow_notes};
 
 /// The interval of full passes. They find the changes for which the kernel sends no event.
 const FULL_PASS: Duration = Duration::from_mins(5);
@@ -105,6 +105,7 @@ fn subject(key: &Key) -> Subject {
         Key::Reboot => Subject::new("store", "backends of the last boot"),
         Key::Discovery => Subject::new("store", "discovery"),
         Key::Connections => Subject::new("router", "open connections"),
+        Key::StaleFlows => Subject::new("router", "stale connections"),
         Key::Settings => Subject::new("settings", "settings"),
         Key::Object(id) | Key::Leases(id) => {
             Subject::new(id.kind.word(), String::from_utf8_lossy(&id.key))
@@ -167,6 +168,7 @@ impl Work {
             Key::Discovery => discovery::refresh(self),
             Key::Reboot => reboot::correct(self),
             Key::Connections => object::judge_again(self),
+            Key::StaleFlows => self.delete_stale_flows(),
             Key::Presence => self.renew_presence(),
             Key::Answer(about) => Ok(self.answer(*about)),
         };
@@ -208,14 +210,25 @@ impl Work {
         let keys = [Key::Settings, Key::Store, Key::Presence, Key::KeptNetworks]
             .into_iter()
             .chain([Key::DeclaredNetworks, Key::UnusedNetworks, Key::Reboot])
-            .chain([Key::Discovery, Key::HookedProjects])
+            .chain([Key::Discovery, Key::HookedProjects, Key::StaleFlows])
             .chain(kinds);
         for key in keys.chain(engines) {
             self.inbox.add(key, Duration::ZERO);
         }
+        for socket in self.engines.iter().filter(|it| !awake::is_asleep(it)) {
+            crate::dns::claim_stopped_services(state_dir, socket);
+        }
         self.inbox.add(Key::Ports, Duration::ZERO);
         self.inbox.add(Key::UnusedPorts, GRACE);
         Outcome::Again(FULL_PASS)
+    }
+
+    /// The kernel closes the note of a killed command, which is an event in its directory.
+    fn delete_stale_flows(&self) -> Result<Outcome> {
+        let directory = flow_notes::create_directory(&self.settings.state_dir)?;
+        self.subscribe(Key::StaleFlows, vec![Topic::Directory(directory)]);
+        flow_notes::finish_abandoned(&self.open(Purpose::Report, None)?)?;
+        Ok(Outcome::Done)
     }
 
     /// A failure is not retried: the host that asked has stopped waiting by then, and says so.
@@ -260,6 +273,7 @@ impl Work {
     fn subscribe(&self, key: Key, topics: Vec<Topic>) -> bool {
         let watched = topics.into_iter().filter_map(|topic| match topic {
             Topic::File(path) => self.watches.add_file(&path),
+            Topic::Directory(path) => self.watches.add_directory(&path),
             Topic::Switch(database) => {
                 self.switches.add(database.clone(), &self.inbox);
                 Some(Topic::Switch(database))

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
+use serde::{Deserialize, Serialize};
+
 use super::uplinks;
 use netpipe_sys::firewall::{Element, End, Family, Field, Set, Term, Transport, Type, Value};
 
@@ -44,7 +46,7 @@ impl PortMap {
 }
 
 /// A port whose connections go elsewhere.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Forward {
     /// The one destination that is meant, of the family of `to`; none for all of that family.
     pub address: Option<IpAddr>,

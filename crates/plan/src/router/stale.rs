@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use netpipe_sys::firewall::{Family, Set, Transport};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,7 +30,7 @@ pub struct StaleHolders {
 }
 
 /// The flows that a change of the services leaves with a wrong backend, or with none.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StaleFlows {
     /// The service addresses that have got their first backend.
     pub first_served: BTreeSet<IpAddr>,
