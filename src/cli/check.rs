@@ -11,7 +11,7 @@ use super::view::AttachmentView;
 use netpipe_attach::access;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::{Output, Tone};
-use netpipe_context::{Context, Purpose};
+use netpipe_context::{Context, Origin, Purpose};
 use netpipe_observe::health::Health;
 use netpipe_reconcile::{Compared, Kind, Remedy, Scope};
 use netpipe_spec::TargetArg;
@@ -23,6 +23,9 @@ use netpipe_tenants::exit::faults;
 /// links, even after a restart gave the container a new network namespace. --repair also records
 /// links that have netpipe's mark but no record. An address with two owners is reported but not
 /// repaired.
+///
+/// `check` also compares the inside of a container with NET_ADMIN, which `status` and the agent
+/// leave alone. --repair then undoes that container's own changes, such as a VPN's default route.
 ///
 /// An access list that refers to a name or network that the tenant does not have causes only a
 /// warning. So does a tenant's exit that this host cannot use.
@@ -70,7 +73,8 @@ impl Run for Check {
             let bar = bar.get_or_init(|| out.progress(total, "checking"));
             bar.set_position(nth as u64);
         };
-        let look = || netpipe_reconcile::check(ctx, scope, self.repair, progress);
+        let checking = ctx.for_origin(Origin::Check);
+        let look = || netpipe_reconcile::check(&checking, scope, self.repair, progress);
         // Containers get time to start or stop, unless another look would hide a repair.
         let is_repaired = |one: &Compared| matches!(one.repair, Some(Ok(())));
         let waits =

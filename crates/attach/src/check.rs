@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use crate::change::repair::InsideRepair;
 use crate::change::{recover, repair};
 use crate::dhcp::hold;
 use crate::inspect::drift::Drift;
 use crate::inspect::host_view::HostView;
-use crate::inspect::{drift, settings_of};
+use crate::inspect::{self_managed, settings_of};
 use crate::{inherited, network_change};
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::Context;
@@ -18,6 +19,7 @@ use netpipe_exec::dns::guard::Guard;
 use netpipe_host::dns::guard;
 use netpipe_registry::found::AttachmentList;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
+use netpipe_resolve::processes::NetnsProcesses;
 use netpipe_resolve::{Inside, Place};
 use netpipe_spec::{IfName, NetworkName, Target, shown};
 use netpipe_tenants::Depth;
@@ -35,8 +37,15 @@ fn namespace(record: &AttachmentRecord) -> impl PartialEq {
     (target, &record.boot_id, cookies)
 }
 
-/// A target's snapshot and attachments, or the reason why it cannot be read.
-type Looked = std::result::Result<(Inside, Guard, Vec<AttachmentRecord>), Drift>;
+struct TargetSnapshot {
+    inside: Inside,
+    guard: Guard,
+    processes: Option<NetnsProcesses>,
+    records: Vec<AttachmentRecord>,
+}
+
+/// A target's snapshot, or the reason why it cannot be read.
+type Looked = std::result::Result<TargetSnapshot, Drift>;
 
 fn look(place: &Place, records: Vec<AttachmentRecord>) -> Result<Looked> {
     let (inside, _) = Inside::read(&place.netns, |_| settings_of(&records))?;
@@ -44,7 +53,12 @@ fn look(place: &Place, records: Vec<AttachmentRecord>) -> Result<Looked> {
         true => Guard::read(&place.netns)?,
         false => Guard::default(),
     };
-    Ok(Ok((inside, guard, records)))
+    Ok(Ok(TargetSnapshot {
+        inside,
+        guard,
+        processes: place.container_processes(),
+        records,
+    }))
 }
 
 /// Compares attachments with the kernel. Shared facts are read once, until something is repaired.
@@ -120,7 +134,12 @@ impl<'a> Checker<'a> {
             _ => (record.clone(), self.look_into(record)?),
         };
         let (_, looked) = self.target.insert(last);
-        let (inside, guard, others) = match looked {
+        let TargetSnapshot {
+            inside,
+            guard,
+            processes,
+            records,
+        } = match looked {
             Ok(looked) => looked,
             Err(why) => return Ok(vec![why.clone()]),
         };
@@ -133,7 +152,8 @@ impl<'a> Checker<'a> {
                 crate::inspect::host_side(self.ctx, &mut self.ctx.host_netlink()?, &record)?
             }
         };
-        let mut found = drift(self.ctx.boot_id()?, record, others, &side, inside);
+        let mut found =
+            self_managed::find_drift(self.ctx, processes.as_ref(), record, records, &side, inside)?;
         if found.is_empty() {
             let difference = guard::difference(self.ctx, record, guard)?;
             found.extend(difference.map(|is_needed| Drift::DnsGuard { is_needed }));
@@ -293,5 +313,5 @@ fn repair_one(ctx: &Context, seen: &AttachmentRecord) -> Result<()> {
     };
     let records = ctx.registry()?.all_of_target(&record.owner.target)?.records;
     let mut site = Site::recorded(ctx, place, &record)?;
-    repair::record(ctx, &mut site, &record, &records).map(drop)
+    repair::record(ctx, &mut site, &record, &records, InsideRepair::Skip).map(drop)
 }

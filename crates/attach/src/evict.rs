@@ -2,6 +2,7 @@
 //! from the store. The store's record wins, because all other hosts route by it.
 
 use crate::change::remove;
+use crate::disconnected;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::targets::target_state::{self, Presence, TargetState};
@@ -52,8 +53,11 @@ pub fn run(ctx: &Context, owner: &Owner) -> Result<()> {
     let Some(locked) = locked.transpose()?.flatten() else {
         return Ok(());
     };
-    if judged(ctx, &locked.record)?.is_none() {
+    let Some(reason) = judged(ctx, &locked.record)? else {
         return Ok(());
+    };
+    if matches!(locked.target_state, TargetState::Here(_)) {
+        disconnected::write_note(ctx, &locked.record, reason)?;
     }
     let presence = match &locked.target_state {
         TargetState::Here(place) => Presence::Here(place),

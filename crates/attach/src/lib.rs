@@ -18,6 +18,7 @@ pub mod change;
 pub mod check;
 pub mod detach;
 pub mod dhcp;
+pub mod disconnected;
 pub mod engine_host;
 pub mod engine_nat;
 pub mod engine_network;

@@ -16,7 +16,9 @@ use crate::created::is_id;
 use crate::docker::Engine;
 use netpipe_base::{Error, Result};
 use netpipe_spec::ComposeName;
+use netpipe_spec::Mac;
 use netpipe_spec::labels::{COMPOSE_HASH, COMPOSE_PROJECT, compose_names, is_one_off};
+use netpipe_spec::topology::find_mac_address;
 use netpipe_sys::host_mounts;
 use netpipe_sys::signal::Interrupt;
 
@@ -271,6 +273,16 @@ async fn inspect_exec(api: &mut Api, id: &str) -> Answer<ExecInspectResponse> {
         Err(fault) if fault.is_missing() => Ok(ExecInspectResponse::default()),
         answer => answer,
     }
+}
+
+/// The `mac_address` in the files of a container's Compose project, if they are on this host.
+pub fn read_mac_address(labels: &BTreeMap<String, String>) -> Option<Mac> {
+    const LONGEST: u64 = 1 << 20;
+    let (_, service) = netpipe_spec::labels::compose_names(labels)?;
+    let paths = labels.get(CONFIG_FILES)?.split(',').take(16).map(Path::new);
+    let files = paths.filter(|path| path.is_absolute() && path.is_file());
+    let read = |path| String::from_utf8(netpipe_base::file::read_start(path, LONGEST).ok()?).ok();
+    find_mac_address(&Vec::from_iter(files.filter_map(read)), &service)
 }
 
 #[cfg(test)]

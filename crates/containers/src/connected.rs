@@ -31,6 +31,8 @@ pub(super) struct Connection {
     pub network: Option<String>,
     #[serde(rename = "Aliases")]
     pub aliases: Option<Vec<String>>,
+    #[serde(rename = "DesiredMacAddress")]
+    pub requested_mac: Option<String>,
 }
 
 impl NetworkSettings {

@@ -6,11 +6,12 @@ use std::path::{Path, PathBuf};
 use bollard::models::ContainerInspectResponse;
 
 use crate::connected::{self, Endpoint, dns_servers};
+use crate::created::is_id;
 use crate::health::check_of;
 use crate::labels::EngineLabels;
 use crate::ports::{self, Binding};
 use netpipe_spec::labels::is_one_off;
-use netpipe_spec::{ComposeRole, Health};
+use netpipe_spec::{ComposeRole, Health, Mac};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Container {
@@ -20,6 +21,12 @@ pub struct Container {
     pub pid: Option<u32>,
     pub hostname: Option<String>,
     pub labels: EngineLabels,
+    /// Whether its engine's files have failed to tell its labels.
+    pub labels_unknown: bool,
+    /// The values of `--volumes-from`. Only the API tells these.
+    pub volumes_from: Vec<String>,
+    /// The value of `--mac-address`. Only Docker's files tell it.
+    pub requested_mac: Option<Mac>,
     /// The result of its health check; none if it has no check.
     pub check: Option<Health>,
     /// How many networks the engine itself connects it to, as `eth0`, `eth1` and so on.
@@ -60,6 +67,23 @@ impl Container {
         }
     }
 
+    /// A container that is in none of its engine's files. A step of `podman build` has an id of another form, and no
+    /// labels.
+    pub fn unreadable(id: &str) -> Self {
+        Self {
+            labels_unknown: is_id(id),
+            ..Self::default()
+        }
+    }
+
+    #[must_use]
+    pub fn with_labels(&self, labels: EngineLabels) -> Self {
+        Self {
+            labels,
+            ..self.clone()
+        }
+    }
+
     /// A one-off job gets rights by its role, so it has none while the labels may be its image's.
     pub fn compose_role(&self) -> Option<Box<ComposeRole>> {
         let is_doubtful = is_one_off(&self.labels) && self.labels.unchecked_image().is_some();
@@ -93,6 +117,7 @@ impl From<ContainerInspectResponse> for Container {
         Self {
             hostname: config.hostname,
             labels: EngineLabels::of_api(config.labels, options.annotations, found.image),
+            volumes_from: options.volumes_from.unwrap_or_default(),
             check,
             networks: endpoints.len().try_into().unwrap_or(u32::MAX),
             dns: dns_servers(options.dns),

@@ -5,8 +5,11 @@ use std::ops::Deref;
 
 use serde::{Deserialize, Serialize};
 
+use crate::created::is_id;
+use netpipe_base::{Error, Result};
 use netpipe_spec::labels::{
-    PUBLISH, SERVICE, depends_on_image, is_backend, is_list, is_netpipes, is_one_off, set_aside,
+    COMPOSE_HASH, COMPOSE_HOOK, COMPOSE_ONE_OFF, PUBLISH, SERVICE, compose_names, depends_on_image,
+    is_backend, is_list, is_netpipes, is_one_off, set_aside,
 };
 use netpipe_spec::{ContainerLabels, ServicesAndPorts};
 
@@ -75,6 +78,40 @@ impl EngineLabels {
         self.image = None;
     }
 
+    /// The id of the container whose `pre_start` hook this container may be. Compose gives a hook's container the
+    /// service's names and volumes, but none of its labels (`createPreStartContainer` in pkg/compose/pre_start.go).
+    ///
+    /// # Errors
+    /// It is certainly a hook, but its service's container is unknown.
+    pub fn find_hooked_container<'a>(&self, volumes_from: &'a [String]) -> Result<Option<&'a str>> {
+        if compose_names(self).is_none() || self.contains_key(COMPOSE_HASH) {
+            return Ok(None);
+        }
+        match volumes_from {
+            [only] if is_id(only) => Ok(Some(only)),
+            _ if self.get(COMPOSE_HOOK).is_some_and(|it| it == "pre_start") => Err(Error::failed(
+                "cannot find the service of this `pre_start` hook, so its access lists are unknown",
+            )
+            .hint("run the hook's command with `docker compose run` instead")),
+            _ => Ok(None),
+        }
+    }
+
+    /// Makes a hook a one-off job of its service, as `docker compose run` does. Both sets of labels must be free of
+    /// their images' labels. Nothing changes if `service` is not the container of the same Compose service.
+    pub fn inherit_from_service(&mut self, service: &Self) {
+        if !service.contains_key(COMPOSE_HASH) || compose_names(service) != compose_names(self) {
+            return;
+        }
+        for (name, value) in service.iter() {
+            if is_list(name) || name == SERVICE {
+                self.all.insert(name.clone(), value.clone());
+            }
+        }
+        self.all.insert(COMPOSE_ONE_OFF.into(), "True".into());
+        self.image = None;
+    }
+
     pub fn has_lists(&self) -> bool {
         self.keys().any(|name| is_list(name))
     }
@@ -93,5 +130,44 @@ impl EngineLabels {
             parsed.offer = Ok(ServicesAndPorts::default());
         }
         parsed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::EngineLabels;
+
+    const HOOK: &str = "com.docker.compose.project=shop com.docker.compose.service=app";
+
+    fn labels(text: &str) -> EngineLabels {
+        let pairs = text.split(' ').filter_map(|label| label.split_once('='));
+        let all = pairs.map(|(name, value)| (name.into(), value.into()));
+        EngineLabels::of_own(all.collect(), [].into())
+    }
+
+    #[test]
+    fn a_hook_gets_the_lists_of_its_own_service_and_none_of_its_ports() {
+        let service = format!(
+            "{HOOK} com.docker.compose.config-hash=1 netpipe.out=none netpipe.service=api netpipe.publish=80:80"
+        );
+        let mut hook = labels(HOOK);
+        hook.inherit_from_service(&labels(&service.replace("=app", "=db")));
+        assert_eq!(hook, labels(HOOK));
+
+        hook.inherit_from_service(&labels(&service));
+        let parsed = hook.parse();
+        assert_eq!(parsed.lists.unwrap().outbound.unwrap().to_string(), "none");
+        assert!(parsed.offer.unwrap().is_empty());
+    }
+
+    #[test]
+    fn a_hook_without_a_known_service_is_refused() {
+        let id = ["a".repeat(64)];
+        assert!(labels(HOOK).find_hooked_container(&id).unwrap().is_some());
+        assert!(labels(HOOK).find_hooked_container(&[]).unwrap().is_none());
+        assert!(labels("a=b").find_hooked_container(&id).unwrap().is_none());
+
+        let marked = labels(&format!("{HOOK} com.docker.compose.hook=pre_start"));
+        assert!(marked.find_hooked_container(&[]).is_err());
     }
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::ContainerRow;
 use crate::connected::{Endpoint, links};
-use crate::container::bare;
+use crate::container::{Container, bare};
 use crate::docker::Engine;
 use crate::labels::EngineLabels;
 use netpipe_base::{Kind, Result, locked};
@@ -128,6 +128,22 @@ impl Engine {
             labels.set_aside(&of_image.unwrap_or_default());
         }
         Ok(())
+    }
+
+    /// The labels that take effect for a container: without its image's, and for a `pre_start` hook with its service's.
+    pub fn read_effective_labels(
+        &mut self,
+        container: &Container,
+        stop: &Interrupt,
+    ) -> Result<EngineLabels> {
+        let mut labels = container.labels.clone();
+        self.remove_image_labels(&mut labels, stop)?;
+        if let Some(id) = labels.find_hooked_container(&container.volumes_from)? {
+            let mut service = self.container(id, stop)?.labels;
+            self.remove_image_labels(&mut service, stop)?;
+            labels.inherit_from_service(&service);
+        }
+        Ok(labels)
     }
 
     /// The labels of an image that matter to netpipe; none if the image is gone.

@@ -16,6 +16,8 @@ pub enum Origin {
     Netpipe,
     /// The `attach` command, whose words hints can quote and correct.
     Typed(typed::Find),
+    /// The `check` command.
+    Check,
     /// A named topology. Everything that the request creates is recorded as belonging to it.
     Topology(TopologyName),
     /// An engine's hook, for a container that is starting.
@@ -67,6 +69,12 @@ impl Origin {
     /// netpipe with other mounts than the host's.
     pub fn is_engine(&self) -> bool {
         matches!(self, Self::Hook(_) | Self::Driver(_))
+    }
+
+    /// Whether the request compares and repairs the inside even of a container with `NET_ADMIN`. `check` does, because
+    /// a user asks for it. An engine's request does, because the container's programs have not started.
+    pub fn restores_inside(&self) -> bool {
+        matches!(self, Self::Check) || self.is_engine()
     }
 
     /// Whether the engine's API cannot answer until this request has ended.

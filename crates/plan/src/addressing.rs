@@ -27,6 +27,8 @@ pub struct Wanted<'a> {
     pub routes: &'a [RouteSpec],
     pub sysctls: &'a [Sysctl],
     pub announce: bool,
+    /// Whether `accept_ra` keeps the namespace's default.
+    pub follows_routers: bool,
 }
 
 /// The metrics of default routes, by family; none for the kernel's usual one.
@@ -172,8 +174,13 @@ pub fn steps(wanted: &Wanted<'_>, inside: &Inside) -> Result<Vec<Step>> {
         Step::AddRoute(DevRoute { dev: dev(), route })
     };
     steps.extend(on_link.into_iter().map(add));
+    let own_link = inside.link(wanted.dev).map(|link| link.index);
+    let is_on_other_link = |route: &Route| Some(route.link) != own_link;
     for default in wanted.defaults {
         let route = default.route(wanted.metric)?;
+        if inside.is_self_managed && find_rivals(&route, wanted, inside).any(is_on_other_link) {
+            continue;
+        }
         let rivals = replaced(&route, wanted, inside)?;
         steps.extend(rivals.into_iter().map(Step::DelRoute));
         steps.push(Step::AddRoute(DevRoute { dev: dev(), route }));
@@ -243,7 +250,7 @@ fn own_settings(wanted: &Wanted<'_>, inside: &Inside, link_is_there: bool) -> Ve
 fn ignore_ra(wanted: &Wanted<'_>, inside: &Inside, link_is_there: bool) -> Option<Step> {
     let key = format!("net/ipv6/conf/{}/accept_ra", wanted.dev);
     let has_ipv6 = link_is_there || wanted.mtu >= LEAST_MTU_OF_IPV6;
-    if !has_ipv6 || wanted.sysctls.iter().any(|asked| asked.key == key) {
+    if !has_ipv6 || wanted.follows_routers || wanted.sysctls.iter().any(|asked| asked.key == key) {
         return None;
     }
     let before = match link_is_there || !inside.has_ipv6() {
@@ -260,8 +267,12 @@ fn ignore_ra(wanted: &Wanted<'_>, inside: &Inside, link_is_there: bool) -> Optio
 }
 
 /// The default routes that would win over `route`, or have its very metric.
-fn replaced(route: &Route, wanted: &Wanted<'_>, inside: &Inside) -> Result<Vec<DevRoute>> {
-    let rivals = inside.routes.iter().filter(|other| {
+fn find_rivals<'a>(
+    route: &'a Route,
+    wanted: &'a Wanted<'_>,
+    inside: &'a Inside,
+) -> impl Iterator<Item = &'a Route> {
+    inside.routes.iter().filter(|other| {
         other.is_default()
             && other.destination.is_ipv4() == route.destination.is_ipv4()
             && if wanted.beside {
@@ -269,8 +280,12 @@ fn replaced(route: &Route, wanted: &Wanted<'_>, inside: &Inside) -> Result<Vec<D
             } else {
                 other.metric <= route.metric
             }
-    });
-    rivals
+    })
+}
+
+/// The rivals of `route`, in a form that can be restored.
+fn replaced(route: &Route, wanted: &Wanted<'_>, inside: &Inside) -> Result<Vec<DevRoute>> {
+    find_rivals(route, wanted, inside)
         .map(|rival| {
             let dev = inside
                 .name_of(rival.link)

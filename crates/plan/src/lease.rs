@@ -147,6 +147,18 @@ impl LeaseChange<'_> {
         Ok(steps)
     }
 
+    /// The steps that extend the lifetimes of the new leases' addresses, on whichever link has them by now.
+    pub fn extend_lifetimes(&self, at: u64) -> Vec<Step> {
+        let extend = |lease: &Lease| {
+            let mut addresses = self.inside.addresses.iter();
+            let held = addresses.find(|held| held.ip == lease.address)?;
+            let dev = self.inside.name_of(held.link)?.parse().ok()?;
+            Some(Step::Dhcp(address(&dev, lease, true, at)))
+        };
+        let leased = self.new.iter().filter(|it| it.kind != LeaseKind::Slaac);
+        leased.filter_map(extend).collect()
+    }
+
     fn has_route(&self, route: &Route) -> bool {
         self.inside.has_route(&self.record.owner.ifname, route)
     }
@@ -172,7 +184,12 @@ impl LeaseChange<'_> {
         }
         for lease in self.new.iter().filter(ours) {
             let had = held(self.old, lease.address);
-            steps.push(Step::Dhcp(address(self.record, lease, had, at)));
+            steps.push(Step::Dhcp(address(
+                &self.record.owner.ifname,
+                lease,
+                had,
+                at,
+            )));
         }
         Ok(steps)
     }
@@ -246,11 +263,11 @@ pub fn foreseen(record: &AttachmentRecord, inside: &Inside) -> Result<Vec<Step>>
 }
 
 /// The step that gives the link a lease's address, or that keeps it for longer.
-fn address(record: &AttachmentRecord, lease: &Lease, had: bool, at: u64) -> DhcpStep {
+fn address(dev: &IfName, lease: &Lease, had: bool, at: u64) -> DhcpStep {
     let valid = lease.left(at);
     let preferred = lease.preferred.map(|length| lease.left_of(length, at));
     DhcpStep::SetAddress(TimedAddress {
-        dev: record.owner.ifname.clone(),
+        dev: dev.clone(),
         ip: lease.address,
         valid,
         preferred: preferred.map_or(valid, |preferred| preferred.min(valid)),
@@ -277,6 +294,7 @@ fn routing(
         routes,
         sysctls: &[],
         announce: false,
+        follows_routers: false,
     };
     let mut steps = addressing::steps(&wanted, inside)?;
     steps.retain(|step| matches!(step, Step::AddRoute(_) | Step::DelRoute(_)));

@@ -237,12 +237,24 @@ pub struct AttachmentRecord {
     /// The request made at the container's start. The link is removed when a start no longer makes it.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub at_start: Option<String>,
+    /// For a link of `pipework`, the id of the container that the command was run for; empty for another target.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub pipework_for: Option<String>,
+    /// Whether the container's labels could not be read at its start, so that it may lack its access lists.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub labels_unknown: bool,
 }
 
 /// Without it the kernel gives no link of the namespace an IPv6 address that works.
 pub const IPV6_OF_LOOPBACK: &str = "net/ipv6/conf/lo/disable_ipv6";
 
 impl AttachmentRecord {
+    /// Whether the link keeps the kernel's default of following router advertisements, as pipework's links do. In a
+    /// guarded network, a neighbour must not become its router that way.
+    pub fn follows_routers(&self) -> bool {
+        self.pipework_for.is_some() && self.tenant.is_none() && !self.has_port_security()
+    }
+
     /// The MTU of the host's end.
     pub fn port_mtu(&self) -> u32 {
         self.mtu.max(self.least_port_mtu.unwrap_or(0))
@@ -315,6 +327,8 @@ impl AttachmentRecord {
             leasing: Leasing::default(),
             rules: Vec::new(),
             topology: None,
+            pipework_for: None,
+            labels_unknown: false,
 
             // The progress of the change.
             version: VERSION,

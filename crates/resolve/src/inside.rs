@@ -28,6 +28,8 @@ pub struct Inside {
     pub sysctls: HashMap<String, String>,
     /// Its cookie: no other namespace of this boot has or had it.
     pub cookie: u64,
+    /// Whether the container manages its own addresses and routes, so that plans must leave them alone.
+    pub is_self_managed: bool,
 }
 
 impl Inside {
@@ -51,6 +53,7 @@ impl Inside {
                 qdiscs: Vec::new(),
                 sysctls: HashMap::new(),
                 cookie: netlink.cookie(),
+                is_self_managed: false,
             };
             inside.drop_orphans();
             if inside.links.iter().any(|link| link.queues) {
@@ -177,6 +180,10 @@ impl Inside {
     /// Refuses an address that another interface has, or whose subnet it reaches unless that `may`
     /// be.
     pub fn check_free(&self, address: IpNetwork, on: &IfName, may: bool) -> Result<()> {
+        // A VPN's routes overlap every subnet on purpose.
+        if self.is_self_managed {
+            return Ok(());
+        }
         let index = self.link(on).map(|link| link.index);
         let elsewhere = |link: u32| Some(link) != index;
         let mut held = self.addresses.iter();

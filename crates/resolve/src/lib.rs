@@ -6,6 +6,7 @@ pub mod inside;
 pub mod nic;
 pub mod ovs;
 pub mod place;
+pub mod processes;
 pub mod router;
 pub mod underlay;
 pub mod vlan_bridges;

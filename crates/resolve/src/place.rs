@@ -8,6 +8,7 @@ use std::time::Duration;
 use nix::sys::inotify::Inotify;
 
 use crate::cgroup;
+use crate::processes::NetnsProcesses;
 use netpipe_base::{Context, Error, Kind, Result};
 use netpipe_containers::EngineLabels;
 use netpipe_containers::{Container, Engine};
@@ -254,6 +255,16 @@ impl Place {
 
     pub fn pid(&self) -> Option<u32> {
         self.process.as_ref().map(PinnedProcess::pid)
+    }
+
+    /// The processes in its namespace; none unless the target is a container.
+    pub fn container_processes(&self) -> Option<NetnsProcesses> {
+        let netns_inode = nix::sys::stat::fstat(self.netns.as_fd()).ok()?.st_ino;
+        matches!(self.target, Target::Container(_)).then(|| NetnsProcesses {
+            netns_inode,
+            // A sandbox's process may be any process in the namespace.
+            main_pid: self.pid().filter(|_| self.sandbox.is_none()),
+        })
     }
 
     /// The file that names the namespace, if there is one.

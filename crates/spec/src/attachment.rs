@@ -30,6 +30,8 @@ pub struct Attachment {
     /// Whether the host's end is named as pipework does, if no name is given and that one is
     /// free: `veth1pl4242` for `eth1` of process 4242.
     pub pid_names: bool,
+    /// Whether the command is `pipework`.
+    pub is_from_pipework: bool,
     /// The switches that it needs on its Linux bridge.
     pub bridge_flags: Vec<BridgeFlag>,
     /// The far end, if the link is a veth pair to another target.
@@ -85,6 +87,7 @@ impl Attachment {
             addresses,
             config: LinkConfig::default(),
             pid_names: false,
+            is_from_pipework: false,
             bridge_flags: Vec::new(),
             peer: None,
             own_routes: false,

@@ -46,8 +46,17 @@ pub fn effective() -> Result<Vec<Capability>> {
 
 /// Whether a process and its children can never gain a capability.
 pub fn is_denied(pid: u32, capability: Capability) -> bool {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    bits(&status, "CapBnd:").is_some_and(|bits| bits >> capability.facts().1 & 1 == 0)
+    read_bounding_set(pid).is_some_and(|bits| bits >> capability.facts().1 & 1 == 0)
+}
+
+/// Whether a process or its children may gain a capability. False if the process has exited.
+pub fn is_in_bounding_set(pid: u32, capability: Capability) -> bool {
+    read_bounding_set(pid).is_some_and(|bits| bits >> capability.facts().1 & 1 == 1)
+}
+
+fn read_bounding_set(pid: u32) -> Option<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    bits(&status, "CapBnd:")
 }
 
 fn bits(status: &str, set: &str) -> Option<u64> {

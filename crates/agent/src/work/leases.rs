@@ -12,7 +12,9 @@ use crate::inbox::Key;
 use crate::queue::{GATHER, Outcome};
 use crate::status::Subject;
 use netpipe_attach::dhcp::hold;
-use netpipe_attach::dhcp::holding::{Holder, Holding, needs_engine, without_engine};
+use netpipe_attach::dhcp::holding::{
+    Holder, Holding, find_link_index, needs_engine, without_engine,
+};
 use netpipe_base::{Context as _, Error, Kind, Result, locked};
 use netpipe_context::agent::{Event, What};
 use netpipe_context::targets::target_state::{self, TargetState};
@@ -21,7 +23,7 @@ use netpipe_reconcile::Id;
 use netpipe_registry::lease::Lease;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::Place;
-use netpipe_sys::{link, procfile};
+use netpipe_sys::procfile;
 
 /// The pause after a thread has failed: a server may repeat an answer that cannot be used.
 const AFTER_FAILURE: Duration = Duration::from_secs(5);
@@ -97,7 +99,7 @@ fn place(work: &Work, ctx: &Context, record: &AttachmentRecord) -> Result<Option
         return Ok(None);
     };
     let is_there = record.is_of(ctx.boot_id()?, place.netns.cookie()?)
-        && link::index(&mut place.netlink()?, record.owner.ifname.as_str()).is_ok();
+        && find_link_index(&place, record)?.is_some();
     Ok(is_there.then_some(place))
 }
 

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use crate::access::bypass::{describe_bypasses, has_default_lists};
 use crate::access::{self, Doubt};
 use netpipe_base::{Error, Kind, Result};
-use netpipe_containers::{Engine, ListedContainer};
+use netpipe_containers::{Engine, EngineLabels, ListedContainer, compose, starting};
 use netpipe_context::Context;
 use netpipe_registry::query::Having;
 use netpipe_registry::record::{AttachmentRecord, EngineNetworkName};
@@ -60,60 +61,43 @@ pub(crate) fn hand_over(
     access::set(ctx, record, lists, |_| {}).map(Some)
 }
 
-/// A warning for each way in which the labels of a running container have no effect. With `id`, only that
-/// container is looked at.
+/// A warning for each way in which the labels or the access lists of a running container have no effect. With `id`,
+/// only that container is looked at.
 pub fn unguarded(ctx: &Context, id: Option<&str>) -> Result<Vec<Doubt>> {
     let (mut engine, mut warnings) = (ctx.engine()?, Vec::new());
     let by_id = id.is_some().then_some(("id", id.as_slice()));
     let mut containers = engine.list(by_id.as_slice(), &ctx.interrupt)?;
-    let is_ours = |name: &String| is_netpipes(&name.to_ascii_lowercase());
-    containers.retain(|it| it.state == "running" && it.labels.keys().any(is_ours));
+    containers.retain(|it| it.state == "running");
     let (mut records, mut networks) = (Vec::new(), Networks::new());
     if !containers.is_empty() && ctx.records.exist() {
         records = match &containers[..] {
             [only] => ctx.registry()?.select(&ids(only))?,
             _ => ctx.registry()?.attachments()?.records,
         };
+    }
+    if !records.is_empty() {
         networks.extend(ctx.registry()?.readable_networks()?);
     }
     for container in &containers {
         let (mut own, ids) = (container.labels.clone(), ids(container));
         let is_its = |link: &&AttachmentRecord| ids.iter().any(|id| id.accepts(link));
         let links = Vec::from_iter(records.iter().filter(is_its).cloned());
-        engine.remove_image_labels(&mut own, &ctx.interrupt)?;
-        let used = Vec::from_iter(links.iter().map(entry_point));
-        let may_lack_links =
-            own.contains_key(OPTIONAL) && (links.is_empty() || own.contains_key(ATTACH));
-        // Mistakes leave a container open, or cut its clients off.
         let (mut mistakes, mut others) = (Vec::new(), Vec::new());
-        for (name, value) in container.labels.iter().filter(|(name, _)| is_ours(name)) {
-            let rule = LabelRule::find(name);
-            let is_offer =
-                rule.is_some_and(|it| matches!(it.grammar, Grammar::Services | Grammar::Ports));
-            let is_mistake =
-                rule.is_none() || is_list(name) || is_offer && container.labels.has_offer();
-            let found = if is_mistake {
-                &mut mistakes
-            } else {
-                &mut others
-            };
-            if let Some(error) = check_label(name, value).err().filter(|_| !is_list(name)) {
-                found.push(explain(&error));
-            } else if !own
-                .keys()
-                .any(|it| it == name || is_set_aside(it) && it.ends_with(name))
-            {
-                let mark = if is_list(name) { "comma" } else { "space" };
-                found.push(format!(
-                    "its label `{}` has no effect, because its image has the same label; to keep it, write it \
-                     differently, such as with a {mark} at its end",
-                    shown(name)
-                ));
-            } else if !is_mistake && !is_offer && !may_lack_links {
-                found.extend(rule.and_then(|it| it.explain_ignored(&used)));
-            }
+        if own.keys().any(|name| is_ours(name)) {
+            engine.remove_image_labels(&mut own, &ctx.interrupt)?;
+            (mistakes, others) = check_labels(container, &own, &links);
+            mistakes.extend(unapplied(&networks, container, own.parse(), &links));
         }
-        mistakes.extend(unapplied(&networks, container, own.parse(), &links));
+
+        let has_labelled_lists = own.parse().lists.is_ok_and(|it| !it.is_empty());
+        if has_labelled_lists || links.iter().any(|link| !link.lists().is_empty()) {
+            mistakes.extend(describe_bypasses(&container.endpoints, &links));
+        } else if links.iter().any(|link| has_default_lists(&networks, link)) {
+            // A reverse proxy is in such a network and in one of the engine's on purpose.
+            others.extend(describe_bypasses(&container.endpoints, &links));
+        }
+        others.extend(describe_ignored_mac(container, &links));
+
         // Docker lists a container as running while it removes its links, and answers this only afterwards.
         let mut runs = || {
             engine
@@ -133,6 +117,68 @@ pub fn unguarded(ctx: &Context, id: Option<&str>) -> Result<Vec<Doubt>> {
         }
     }
     Ok(warnings)
+}
+
+fn is_ours(label: &str) -> bool {
+    is_netpipes(&label.to_ascii_lowercase())
+}
+
+/// Returns the mistakes in a container's labels, which leave it open or cut its clients off, and then the labels that
+/// merely have no effect. `own` are the labels without the image's.
+fn check_labels(
+    container: &ListedContainer,
+    own: &EngineLabels,
+    links: &[AttachmentRecord],
+) -> (Vec<String>, Vec<String>) {
+    let used = Vec::from_iter(links.iter().map(entry_point));
+    let may_lack_links =
+        own.contains_key(OPTIONAL) && (links.is_empty() || own.contains_key(ATTACH));
+    let (mut mistakes, mut others) = (Vec::new(), Vec::new());
+    for (name, value) in container.labels.iter().filter(|(name, _)| is_ours(name)) {
+        let rule = LabelRule::find(name);
+        let is_offer =
+            rule.is_some_and(|it| matches!(it.grammar, Grammar::Services | Grammar::Ports));
+        let is_mistake =
+            rule.is_none() || is_list(name) || is_offer && container.labels.has_offer();
+        let found = if is_mistake {
+            &mut mistakes
+        } else {
+            &mut others
+        };
+        if let Some(error) = check_label(name, value).err().filter(|_| !is_list(name)) {
+            found.push(explain(&error));
+        } else if !own
+            .keys()
+            .any(|it| it == name || is_set_aside(it) && it.ends_with(name))
+        {
+            let mark = if is_list(name) { "comma" } else { "space" };
+            found.push(format!(
+                    "its label `{}` has no effect, because its image has the same label; to keep it, write it \
+                     differently, such as with a {mark} at its end",
+                    shown(name)
+                ));
+        } else if !is_mistake && !is_offer && !may_lack_links {
+            found.extend(rule.and_then(|it| it.explain_ignored(&used)));
+        }
+    }
+    (mistakes, others)
+}
+
+/// Docker applies `--mac-address` only to its own networks, and a container with a device may have none.
+fn describe_ignored_mac(container: &ListedContainer, links: &[AttachmentRecord]) -> Option<String> {
+    let has_only_devices = container.network_mode == "none";
+    let link = links
+        .iter()
+        .find(|link| has_only_devices && link.at_start.is_some())?;
+    let described = starting::described(link.described_in.as_ref()?, &container.id);
+    let requested = described.ok()??.requested_mac;
+    let mac = requested.or_else(|| compose::read_mac_address(&container.labels))?;
+    links.iter().all(|link| link.mac != mac).then(|| {
+        format!(
+            "its `mac_address` has no effect on `{}`; write `--mac {mac}` in the label {ATTACH} instead",
+            link.owner.ifname
+        )
+    })
 }
 
 fn explain(error: &Error) -> String {
@@ -187,7 +233,7 @@ fn ids(container: &ListedContainer) -> Vec<Having<'_>> {
     ids.map(Having::AnyId).collect()
 }
 
-/// The reasons why the lists of a container's labels are not in force on all of its networks.
+/// The reasons why the lists of a container's labels are not in force on its links.
 fn gaps(container: &ListedContainer, lists: &Lists, links: &[AttachmentRecord]) -> Vec<String> {
     if container.network_mode == "host" {
         return vec!["its access lists have no effect, because it uses the host's network".into()];
@@ -197,20 +243,6 @@ fn gaps(container: &ListedContainer, lists: &Lists, links: &[AttachmentRecord]) 
         return Vec::from_iter(differ.then(|| SHARED.to_owned()));
     }
     let mut found = Vec::new();
-    for (network, endpoint) in container.endpoints.iter().map(|it| (&it.network, &it.id)) {
-        let mut own = links.iter().filter_map(|link| link.engine_network.as_ref());
-        let is_netpipes = own.any(|own| {
-            let name = own.engine_and_name().map(|(_, name)| name);
-            own.container == *endpoint || name == Some(network.as_str())
-        });
-        found.extend((!is_netpipes).then(|| {
-            format!(
-                "its access lists have no effect on network `{}`, which is not netpipe's; connect \
-                 it only to tenants' networks",
-                shown(network)
-            )
-        }));
-    }
     for link in links {
         let lacks_in = lists.inbound.is_some() && link.inbound.is_none();
         let lacks_out = lists.outbound.is_some() && link.outbound.is_none();

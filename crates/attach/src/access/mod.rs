@@ -1,5 +1,6 @@
 //! Changes the access lists and the names of an attachment in place, and finds entries that match nothing.
 
+pub mod bypass;
 pub mod labels;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +14,7 @@ use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::access::Who;
 use netpipe_spec::{
-    ComposeRole, InList, Lists, NetworkName, NetworkSpec, Target, TenantName, near_miss,
+    ComposeRole, InList, LinkKind, Lists, NetworkName, NetworkSpec, Target, TenantName, near_miss,
 };
 use netpipe_tenants::{Scope, access};
 
@@ -55,6 +56,22 @@ pub fn set_compose_role(
             )),
         }
     }
+}
+
+/// Records for `status` whether a container's labels were unreadable at its start. That matters only where lists can
+/// apply, and if the container has none from another source.
+pub fn note_unknown_labels(
+    ctx: &Context,
+    record: &mut AttachmentRecord,
+    are_unknown: bool,
+) -> Result<()> {
+    let are_unknown = are_unknown && record.kind == LinkKind::Routed && record.lists().is_empty();
+    if record.labels_unknown != are_unknown {
+        *record = set(ctx, record, record.lists(), |after| {
+            after.labels_unknown = are_unknown;
+        })?;
+    }
+    Ok(())
 }
 
 /// Has the router and the container's DNS follow a record that has been written.

@@ -165,9 +165,12 @@ impl Draft {
             home: home.map(Box::new),
             rules: rules.clone(),
             topology: ctx.origin.topology().cloned(),
+            pipework_for: (request.is_from_pipework)
+                .then(|| site.place.container.clone().unwrap_or_default()),
             ..record
         };
-        if !record.leasing.asks.is_empty() {
+        // pipework always sends the container's name, by which the LAN's DNS then knows the container.
+        if !record.leasing.asks.is_empty() && !request.is_from_pipework {
             let given = site.place.hostname.as_deref().filter(|it| *it != ctx.host);
             record.leasing.hostname = given.and_then(|it| {
                 it.parse()

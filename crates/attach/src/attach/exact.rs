@@ -11,6 +11,7 @@ use super::omitted::{can_keep_link, describe_surplus};
 use super::open::open;
 use super::{Change, Outcome, fresh, in_target, preview, replace, until_free, with_holder};
 use crate::change::{remove, repair, update};
+use crate::inspect::self_managed::is_site_self_managed;
 use crate::link::{update_steps, veth};
 use crate::multihomed;
 use netpipe_base::{Kind, Result};
@@ -85,7 +86,7 @@ fn create_or_change(
     let mut record = record.clone();
     let mut common = Common::read(ctx, Links::new())?;
     if can_keep_link(request, &record, &common.networks) && update::has_link(ctx, &site, &record)? {
-        match repair::record(ctx, &mut site, &record, records) {
+        match repair::record(ctx, &mut site, &record, records, repair::InsideRepair::Skip) {
             Ok(repaired) => {
                 record = ctx.registry()?.attachment(&record.owner)?.unwrap_or(record);
                 let edit = RequestedEdit {
@@ -203,8 +204,13 @@ fn plan_change(
     }
     let mut others = records.to_vec();
     others.retain(|other| other.owner != before.owner);
-    let draft = Draft::revise(ctx, site, request, before, &others, attach_point, common)?;
+    site.inside.is_self_managed = is_site_self_managed(ctx, site, before)?;
+    let draft = Draft::revise(ctx, site, request, before, &others, attach_point, common);
+    site.inside.is_self_managed = false;
+    let draft = draft?;
+    let is_renamed = site.inside.link(&before.owner.ifname).is_none();
     if needs_new_link(before, &draft.record)
+        || is_renamed && update_steps::changes_inside(before, &draft.record)
         || needs_default_route_back(before, &draft.record, &others)
     {
         return Ok(None);

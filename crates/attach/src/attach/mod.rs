@@ -4,6 +4,7 @@ pub mod addresses;
 pub mod batch;
 pub mod compare;
 pub mod draft;
+mod earlier_script;
 mod exact;
 mod extend;
 mod gateway;
@@ -133,6 +134,9 @@ fn with_holder(ctx: &Context, request: &Attachment, plugged: Result<Outcome>) ->
     }
     let mut outcome = plugged?;
     crate::change::resolver::offer(ctx, &mut outcome.record);
+    // `status` reports the same, so an engine that fails now costs only this warning.
+    let bypasses = access::bypass::find_bypasses(ctx, &outcome.record);
+    outcome.warnings.extend(bypasses.unwrap_or_default());
     if outcome.record.is_host() {
         firewall::warn(ctx, |survey| survey.member(&outcome.record));
     }
@@ -230,6 +234,7 @@ fn in_target<T>(
             let (place, far, _locks) = veth::locked(ctx, request, wait)?;
             let request = &veth::canonical(request, far.as_ref());
             let records = recover::target(ctx, &place)?;
+            let records = earlier_script::remove_inherited_links(ctx, &place, request, records)?;
             let link = &request.link.name;
             let revived = bridge_upkeep::revive(ctx, link)?;
             netpipe_tenants::converge(ctx, Scope::ForRequest(request))?;
@@ -326,6 +331,9 @@ fn told(
     if request.ifname.is_some() && !record.is_of(ctx.boot_id()?, site.inside.cookie) {
         told.named = Some(true);
     }
+    if request.is_from_pipework && told.pipework_for.is_some() {
+        told.pipework_for = Some(site.place.container.clone().unwrap_or_default());
+    }
     told.leasing.unprobed |= request.no_probe;
     if let Some(inherited) = &mut told.inherited {
         inherited.own_port_security |= request.port_security;
@@ -406,7 +414,7 @@ fn extend_or_keep(
 ) -> Result<Outcome> {
     let told = told(ctx, site, request, record)?;
     let record = told.as_ref().unwrap_or(record);
-    let repaired = repair::record(ctx, site, record, records)?;
+    let repaired = repair::record(ctx, site, record, records, repair::InsideRepair::Skip)?;
     let record = repaired.as_ref().unwrap_or(record);
     if difference.is_none() {
         let change = match repaired {
@@ -528,7 +536,13 @@ pub fn put_back(ctx: &Context, place: &Place, record: &AttachmentRecord) -> Resu
     };
     let mut site = Site::recorded(ctx, place, &now)?;
     let records = registry.of_target(&place.target)?;
-    match repair::record(ctx, &mut site, &now, &records)? {
+    match repair::record(
+        ctx,
+        &mut site,
+        &now,
+        &records,
+        repair::InsideRepair::Restore,
+    )? {
         None if now.is_unfinished() => registry.activate(&now).map(drop),
         _ => Ok(()),
     }

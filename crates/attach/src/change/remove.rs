@@ -16,7 +16,7 @@ use netpipe_plan::kind::ovs as plan;
 use netpipe_plan::{Side, Step, lease, port_security, teardown};
 use netpipe_registry::ends::moved_from;
 use netpipe_registry::lease::LeaseKind;
-use netpipe_registry::record::{AttachmentRecord, Owner, State};
+use netpipe_registry::record::{AttachmentRecord, EngineNetworkName, Owner, State};
 use netpipe_resolve::Place;
 use netpipe_spec::{Attachment, LinkKind, Target};
 use netpipe_sys::link::{self, Link};
@@ -200,7 +200,10 @@ pub fn give_back(
         return Leftover::new();
     };
     let steps = lease::give_back(record, kinds);
-    if steps.is_empty() || record.restoring {
+    // Podman disconnects a container at each stop, and the container expects its address back.
+    let network = ctx.origin.network().map(|it| &it.name);
+    let may_return = matches!(network, Some(EngineNetworkName::Podman(_)));
+    if steps.is_empty() || record.restoring || may_return {
         return Leftover::new();
     }
     let work = || {

@@ -79,9 +79,10 @@ pub fn update_attachment(
     }
     after.saved = update::keep_displaced(before, &after);
     let prepared = PreparedUpdate::plan(ctx, place, before, &after)?;
-    let mut displaced = displaced::by_steps(&after, &prepared.plan.steps);
+    let steps = [&prepared.plan.steps[..], &prepared.plan.optional_steps].concat();
+    let mut displaced = displaced::by_steps(&after, &steps);
     displaced.routes.retain(|it| {
-        let is_also_added = prepared.plan.steps.contains(&Step::AddRoute(it.clone()));
+        let is_also_added = steps.contains(&Step::AddRoute(it.clone()));
         it.dev != after.owner.ifname && !is_also_added
     });
     displaced
@@ -254,6 +255,10 @@ impl<'p> PreparedUpdate<'p> {
             let mut executor = site.executor(ctx);
             let outcome = executor.run(&self.plan.steps);
             commit_or_undo(executor, outcome, || Ok(()))?;
+            let failed = site.executor(ctx).run_all(&self.plan.optional_steps);
+            if let Some((_, error)) = failed.first() {
+                update_steps::warn_of_skipped_inside(ctx, pending, error);
+            }
             converge(ctx, Scope::Linked(&[pending]))?;
         }
         if before.mtu != pending.mtu && pending.kind == LinkKind::Bridge {
@@ -274,11 +279,19 @@ impl<'p> PreparedUpdate<'p> {
     }
 }
 
-/// Whether the record's link is in the target's current namespace.
+/// Whether the record's link is in the target's current namespace. A container with `NET_ADMIN` may have renamed it.
 pub(crate) fn has_link(ctx: &Context, site: &Site<'_>, record: &AttachmentRecord) -> Result<bool> {
+    if !record.is_of(ctx.boot_id()?, site.inside.cookie) {
+        return Ok(false);
+    }
     let link = site.inside.link(&record.owner.ifname);
-    Ok(record.is_of(ctx.boot_id()?, site.inside.cookie)
-        && link.is_some_and(|link| inspect::is_its(record, link)))
+    if link.is_some_and(|link| inspect::is_its(record, link)) {
+        return Ok(true);
+    }
+    Ok(
+        inspect::self_managed::is_site_self_managed(ctx, site, record)?
+            && inspect::find_moved_link(record, &mut ctx.host_netlink()?, &site.inside)?.is_some(),
+    )
 }
 
 /// Updates the access lists, names, services and published ports.

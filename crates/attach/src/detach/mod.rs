@@ -55,6 +55,7 @@ pub fn detach(ctx: &Context, target: &Target, which: &Which) -> Result<Outcome> 
             let near = inner(ctx, &owner.target, &Which::Named(owner.ifname))?;
             outcome.removed.extend(near);
         }
+        crate::disconnected::forget(ctx, target)?;
         if outcome.removed.is_empty() {
             refuse_mistaken(ctx, target, which)?;
             outcome.others = list_ifnames(ctx, target)?;
@@ -307,7 +308,8 @@ fn records_of(
 fn delete_together(ctx: &Context, records: &[AttachmentRecord]) -> Result<()> {
     let mut netlink = ctx.host_netlink()?;
     let mut names = Vec::new();
-    for record in records {
+    // A link must release its leases before it is deleted.
+    for record in records.iter().filter(|it| it.leasing.leases.is_empty()) {
         // Links without a host end are deleted one by one.
         let Ok((name, mac)) = record.host_end() else {
             continue;

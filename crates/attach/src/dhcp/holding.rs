@@ -1,5 +1,4 @@
-//! The work of a lease holder: it renews leases, applies the servers' changes, and releases the
-//! leases when its target ends.
+//! The work of a lease holder: it renews leases and applies the servers' changes.
 
 use std::io::{ErrorKind, Read};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -7,7 +6,8 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use super::{change, drop_leases, kind_of, release_at, set_held};
-use netpipe_base::{Context as _, Kind, Result, now};
+use crate::inspect::{find_own_link, self_managed};
+use netpipe_base::{Context as _, Error, Kind, Result, now};
 use netpipe_context::records::membership::{File, Membership};
 use netpipe_context::targets::site::Site;
 use netpipe_context::{Context, Remote};
@@ -15,8 +15,8 @@ use netpipe_exec::dhcp::{asking, asking6, held4, held6};
 use netpipe_plan::lease::client;
 use netpipe_registry::lease::{Lease, LeaseKind};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::Place;
 use netpipe_resolve::place::Watch;
+use netpipe_resolve::{Inside, Place};
 use netpipe_spec::Target;
 use netpipe_sys::dhcp::{Given, Given4};
 use netpipe_sys::dhcp_keep::{Event, Keeper};
@@ -57,6 +57,15 @@ pub fn without_engine(ctx: &Context, record: &AttachmentRecord) -> Result<Option
     Ok(Place::by_cookie(&record.owner.target, record.netns_cookie))
 }
 
+/// The index of the record's link in its target, which may have renamed the link.
+pub fn find_link_index(place: &Place, record: &AttachmentRecord) -> Result<Option<u32>> {
+    if let Ok(index) = link::index(&mut place.netlink()?, record.owner.ifname.as_str()) {
+        return Ok(Some(index));
+    }
+    let (inside, _) = Inside::read(&place.netns, |_| Vec::new())?;
+    Ok(find_own_link(record, &inside).map(|link| link.index))
+}
+
 /// The state of a running holder.
 pub struct Holding {
     holder: Holder,
@@ -79,9 +88,8 @@ impl Holding {
         let target = place.watch().or_failed(cannot)?;
         let dev = &record.owner.ifname;
         let links = place.netns.run(LinkEvents::subscribe)?.or_failed(cannot)?;
-        let mut netlink = place.netlink()?;
-        let link = link::index(&mut netlink, dev.as_str())
-            .or_failed(|| format!("cannot look up the link `{dev}`"))?;
+        let link = find_link_index(&place, &record)?
+            .ok_or_else(|| Error::failed(format!("the link `{dev}` does not exist")))?;
         let client = client(&record);
         let asks = |kind| record.leasing.asks.contains(&kind);
         let valid = |kind| {
@@ -134,7 +142,8 @@ impl Holding {
         };
         let may_release = match ended {
             Ok(End::Detached) => false,
-            Ok(End::Gone) => true,
+            // A server may give a released address away, and a container expects it back at its next start.
+            Ok(End::Gone) => !matches!(self.record.owner.target, Target::Container(_)),
             Ok(End::Stopped) | Err(_) => is_process,
         };
         if may_release {
@@ -246,6 +255,8 @@ impl Holding {
                 return Ok(Some(End::Detached));
             }
             let mut site = Site::open(ctx, &self.place, |_| Vec::new())?;
+            site.inside.is_self_managed =
+                self_managed::is_site_self_managed(ctx, &site, &self.record)?;
             let before: Vec<_> = self.record.leasing.addresses().copied().collect();
             self.record = change(ctx, &mut site, &self.record, &[], Some(given.clone()))?;
             let is_same = self.record.leasing.addresses().eq(&before);

@@ -60,6 +60,8 @@ struct Change {
     steps: Vec<Step>,
     fresh: Vec<IpAddr>,
     gone: Vec<IpNetwork>,
+    /// Whether only the addresses' lifetimes change, because the container manages the rest.
+    is_lifetime_only: bool,
 }
 
 impl Change {
@@ -81,7 +83,12 @@ impl Change {
             new: &new,
             inside,
         };
-        let mut steps = change.steps(now())?;
+        let is_lifetime_only =
+            inside.is_self_managed && !record.is_unfinished() && is_renewal(&old, &new);
+        let mut steps = match is_lifetime_only {
+            true => change.extend_lifetimes(now()),
+            false => change.steps(now())?,
+        };
         let mut after = record.clone();
         after.leasing.leases = kept;
         after.leasing.leases.extend(new);
@@ -100,6 +107,7 @@ impl Change {
             gone: gone.filter(|ip| !has.contains(&ip.ip())).collect(),
             after,
             steps,
+            is_lifetime_only,
         })
     }
 
@@ -120,7 +128,7 @@ impl Change {
 
     fn announcement(&self) -> Option<Step> {
         let new: Vec<IpAddr> = self.after.leasing.addresses().map(|ip| ip.ip()).collect();
-        let tell = self.after.announces() && !new.is_empty();
+        let tell = self.after.announces() && !new.is_empty() && !self.is_lifetime_only;
         tell.then(|| Step::Announce {
             dev: self.after.owner.ifname.clone(),
             port: self.after.host_ifname.clone(),
@@ -128,6 +136,13 @@ impl Change {
             addresses: new,
         })
     }
+}
+
+/// Whether `new` extends leases that are still valid.
+fn is_renewal(old: &[Lease], new: &[Lease]) -> bool {
+    let valid = old.iter().filter(|lease| !lease.is_over(now()));
+    let addresses = |lease: &Lease| lease.address;
+    !new.is_empty() && valid.map(addresses).eq(new.iter().map(addresses))
 }
 
 /// Reserves and configures the leases that the executor obtained. If a DHCPv4 address is in use,

@@ -12,6 +12,15 @@ use netpipe_resolve::Inside;
 use netpipe_spec::RouteSpec;
 use netpipe_sys::link::Link;
 
+fn describe_expiry(lease: &Lease) -> Option<String> {
+    let at = now();
+    // Router advertisements renew SLAAC addresses without netpipe.
+    (lease.is_over(at) && lease.kind != LeaseKind::Slaac).then(|| {
+        let past = at - lease.obtained - u64::from(lease.seconds);
+        format!("the lease of {} ended {past} s ago", lease.address)
+    })
+}
+
 /// Describes how a lease has expired, or which part of it the link has lost.
 fn lost(
     record: &AttachmentRecord,
@@ -20,12 +29,10 @@ fn lost(
     inside: &Inside,
     lease: &Lease,
 ) -> Option<String> {
-    let (at, address) = (now(), lease.address);
-    // Router advertisements renew SLAAC addresses without netpipe.
-    if lease.is_over(at) && lease.kind != LeaseKind::Slaac {
-        let past = at - lease.obtained - u64::from(lease.seconds);
-        return Some(format!("the lease of {address} ended {past} s ago"));
+    if let Some(expiry) = describe_expiry(lease) {
+        return Some(expiry);
     }
+    let address = lease.address;
     let mut held = inside.addresses_of(link.index);
     if !held.any(|held| held.ip == address) {
         return Some(format!("address {address} is missing"));
@@ -53,6 +60,18 @@ pub fn drift(
     link: &Link,
     inside: &Inside,
 ) -> Vec<Drift> {
+    compare_leases(record, |lease| lost(record, others, link, inside, lease))
+}
+
+/// The leases that the attachment lacks or that have expired, whatever the link has.
+pub fn find_expired(record: &AttachmentRecord) -> Vec<Drift> {
+    compare_leases(record, describe_expiry)
+}
+
+fn compare_leases(
+    record: &AttachmentRecord,
+    describe_loss: impl Fn(&Lease) -> Option<String>,
+) -> Vec<Drift> {
     let mut found = Vec::new();
     for kind in &record.leasing.asks {
         let mut leases = record.leasing.of(*kind).peekable();
@@ -60,8 +79,7 @@ pub fn drift(
             found.push(Drift::Lease(*kind, "it has no lease".into()));
         }
         for lease in leases {
-            let lost = lost(record, others, link, inside, lease);
-            found.extend(lost.map(|what| Drift::Lease(*kind, what)));
+            found.extend(describe_loss(lease).map(|what| Drift::Lease(*kind, what)));
         }
     }
     found

@@ -4,6 +4,7 @@ pub mod chain;
 pub mod drift;
 pub mod host_view;
 mod leases;
+pub mod self_managed;
 
 use std::collections::BTreeSet;
 
@@ -65,8 +66,10 @@ fn far_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Drift>> {
     }
     Ok(match state.or_why(&far.owner.target) {
         Ok(place) => {
-            let (inside, _) = Inside::read(&place.netns, |_| settings(&far))?;
-            drift(ctx.boot_id()?, &far, &[], &HostSide::Nothing, &inside)
+            let (mut inside, _) = Inside::read(&place.netns, |_| settings(&far))?;
+            let processes = place.container_processes();
+            let host = &HostSide::Nothing;
+            self_managed::find_drift(ctx, processes.as_ref(), &far, &[], host, &mut inside)?
         }
         Err(why) => vec![Drift::TargetGone(why)],
     })
@@ -85,7 +88,10 @@ pub fn drift(
         return vec![Drift::NewNamespace];
     }
     let dev = &record.owner.ifname;
-    let link = inside.link(dev).filter(|link| is_its(record, link));
+    let link = match inside.is_self_managed {
+        true => find_own_link(record, inside),
+        false => inside.link(dev).filter(|link| is_its(record, link)),
+    };
     let far = |drift: &Drift| Drift::Far(Box::new(drift.clone()));
     let mut found = match host {
         HostSide::Bridge(side) => bridge_drift(record, side),
@@ -102,6 +108,15 @@ pub fn drift(
         HostSide::Nothing => Vec::new(),
         HostSide::Far(drift) => drift.iter().map(far).collect(),
     };
+    if inside.is_self_managed {
+        found.retain(|one| !matches!(one, Drift::Manner(..)));
+        // The two ends of a veth pair exist together, whatever the container has done to its end.
+        if link.is_none() && !record.kind.has_host_end() && record.kind != LinkKind::Routed {
+            found.push(Drift::NoLink(dev.clone()));
+        }
+        found.extend(leases::find_expired(record));
+        return found;
+    }
     match link {
         None => found.push(Drift::NoLink(dev.clone())),
         Some(link) => found.extend(inside_drift(record, others, link, inside)),
@@ -126,6 +141,43 @@ pub fn find_renamed<'i>(record: &AttachmentRecord, inside: &'i Inside) -> Option
         true => link.alias == mark,
         false => link.mac == Some(record.mac),
     })
+}
+
+/// Finds an attachment's link in a target that may have changed its name or its MAC.
+pub fn find_own_link<'i>(record: &AttachmentRecord, inside: &'i Inside) -> Option<&'i Link> {
+    let mark = Some(record.mark());
+    let by_name = inside.link(&record.owner.ifname);
+    // A bridge in the container takes the MAC of its port.
+    let by_mac = || find_renamed(record, inside).filter(|link| !link.is_bridge());
+    (inside.links.iter().find(|link| link.alias == mark))
+        .or_else(by_mac)
+        .or(by_name.filter(|link| is_its(record, link)))
+}
+
+/// Finds a record's link in a target without its name: an engine chooses one, and the container may change both name
+/// and MAC.
+pub fn find_moved_link<'i>(
+    record: &AttachmentRecord,
+    host: &mut NetlinkSocket,
+    inside: &'i Inside,
+) -> Result<Option<&'i Link>> {
+    let mark = Some(record.mark());
+    let marked = inside.links.iter().find(|link| link.alias == mark);
+    // A bridge in the container takes the MAC of its port.
+    let by_mac = find_renamed(record, inside).filter(|link| !link.is_bridge());
+    if let Some(link) = marked.or(by_mac) {
+        return Ok(Some(link));
+    }
+
+    let Some(name) = &record.host_ifname else {
+        return Ok(None);
+    };
+    let Some(port) = links::find(host, name)? else {
+        return Ok(None);
+    };
+    let is_other_end =
+        |link: &&Link| link.peer == Some(port.index) && port.peer == Some(link.index);
+    Ok(inside.links.iter().find(is_other_end))
 }
 
 fn parent_drift(

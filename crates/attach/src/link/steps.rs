@@ -119,6 +119,7 @@ pub fn addressing_steps(
         routes: &routes,
         sysctls: &record.sysctls,
         announce: record.announces(),
+        follows_routers: record.follows_routers(),
     };
     let mut steps = addressing::steps(&wanted, inside)?;
     let turns_on_ipv6 = |step: &Step| matches!(step, Step::SetSysctl { setting, .. } if setting.key == IPV6_OF_LOOPBACK);

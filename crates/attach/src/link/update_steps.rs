@@ -3,16 +3,17 @@
 use ipnetwork::IpNetwork;
 
 use super::{displaced, nic_side, steps};
-use netpipe_base::{Context as _, Error, Result};
+use crate::inspect::self_managed::is_site_self_managed;
+use netpipe_base::{Context as _, Error, Kind, Result};
 use netpipe_context::targets::site::Site;
-use netpipe_context::{Context, links};
+use netpipe_context::{Context, Origin, links};
 use netpipe_plan::port_security::SecuredPort;
 use netpipe_plan::update::{self, RouterPortSteps};
 use netpipe_plan::{
     DevRoute, PolicyStep, Side, Step, addressing, default_routes, policy_step, port_security,
     shape, teardown,
 };
-use netpipe_registry::record::AttachmentRecord;
+use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_resolve::Inside;
 use netpipe_resolve::host::AttachPoint;
 use netpipe_spec::{LEAST_MTU_OF_IPV6, Sysctl};
@@ -25,6 +26,9 @@ pub struct LinkUpdate {
     /// The steps that precede the change of the access lists and published ports.
     pub before_tables: Vec<Step>,
     pub steps: Vec<Step>,
+    /// The steps inside a container with `NET_ADMIN` that follow a change of its network. Their failure is only a
+    /// warning, because the container could otherwise keep a guard on the host from changing.
+    pub optional_steps: Vec<Step>,
     /// The target's other attachments that will have something else to restore, before and after.
     pub heirs: Vec<(AttachmentRecord, AttachmentRecord)>,
 }
@@ -76,7 +80,6 @@ pub fn plan_update(
         port_security::check_switch(after, bridge)?;
     }
     refuse_redirected_port(site, before, after)?;
-    policy_step::refuse_clash(after, &site.inside)?;
 
     let router = match (attach_point, &after.router_port) {
         (AttachPoint::Router(router), Some(port)) => {
@@ -91,8 +94,62 @@ pub fn plan_update(
         ]
         .concat(),
         steps: router.after_lists,
-        heirs: Vec::new(),
+        ..LinkUpdate::default()
     };
+
+    if !is_site_self_managed(ctx, site, before)? {
+        let inside = plan_inside(ctx, before, after, &site.inside)?;
+        plan.steps.extend(inside.steps);
+        plan.heirs = inside.heirs;
+    } else if changes_inside(before, after) {
+        // If the container has replaced its default route, a new gateway must not lead its traffic past its VPN.
+        let is_present = |route| site.inside.has_route(&before.owner.ifname, route);
+        site.inside.is_self_managed = !update::list_default_routes(before).iter().all(is_present);
+
+        let is_requested = matches!(ctx.origin, Origin::Typed(_) | Origin::Topology(_));
+        match plan_inside(ctx, before, after, &site.inside) {
+            Ok(inside) if is_requested => {
+                (plan.steps, plan.heirs) = ([plan.steps, inside.steps].concat(), inside.heirs);
+            }
+            Ok(inside) => (plan.optional_steps, plan.heirs) = (inside.steps, inside.heirs),
+            Err(error) if is_requested || error.kind() == Kind::Unreachable => return Err(error),
+            Err(error) => warn_of_skipped_inside(ctx, after, &error),
+        }
+    }
+
+    let host_routes = nic_side::routes_to(&mut site.host, after, &after.addresses)?;
+    plan.steps.extend(host_routes);
+    Ok(plan)
+}
+
+/// Whether two records differ in anything that netpipe sets inside the target.
+pub fn changes_inside(before: &AttachmentRecord, after: &AttachmentRecord) -> bool {
+    before.addresses != after.addresses
+        || before.gateways != after.gateways
+        || before.default_route != after.default_route
+        || before.metric != after.metric
+        || before.routes != after.routes
+        || before.sysctls != after.sysctls
+        || before.mtu != after.mtu
+        || before.shape != after.shape
+}
+
+pub fn warn_of_skipped_inside(ctx: &Context, record: &AttachmentRecord, error: &Error) {
+    let Owner { target, ifname, .. } = &record.owner;
+    ctx.warn_once(format!(
+        "`{target}` has changed `{ifname}` itself, so some new settings apply only after its restart: {error}"
+    ));
+}
+
+/// The steps in the target, and the heirs of what they displace.
+fn plan_inside(
+    ctx: &Context,
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+    inside: &Inside,
+) -> Result<LinkUpdate> {
+    policy_step::refuse_clash(after, inside)?;
+    let mut plan = LinkUpdate::default();
 
     // What a detach would restore for the settings that go.
     let mut released = before.clone();
@@ -106,7 +163,7 @@ pub fn plan_update(
         .sysctls
         .retain(|it| !after.saved.sysctls.contains(it));
     let shared = displaced::shared_settings(ctx, &released)?;
-    let restoring = teardown::restore(&released, &shared, &site.inside);
+    let restoring = teardown::restore(&released, &shared, inside);
 
     let mut others = ctx.registry()?.all_of_target(&after.owner.target)?.records;
     others.retain(|other| other.owner != after.owner);
@@ -119,21 +176,10 @@ pub fn plan_update(
     }
 
     plan.steps
-        .extend(plan_link_settings(before, after, &site.inside)?);
-    plan.steps.extend(plan_addressing(
-        before,
-        after,
-        &others,
-        restoring,
-        &site.inside,
-    )?);
+        .extend(plan_link_settings(before, after, inside)?);
     plan.steps
-        .extend(plan_end_of_ipv6(before, after, &site.inside));
-    plan.steps.extend(nic_side::routes_to(
-        &mut site.host,
-        after,
-        &after.addresses,
-    )?);
+        .extend(plan_addressing(before, after, &others, restoring, inside)?);
+    plan.steps.extend(plan_end_of_ipv6(before, after, inside));
     Ok(plan)
 }
 
@@ -190,7 +236,11 @@ fn plan_link_settings(
     }
     // A link that regains IPv6 follows router advertisements again (`addrconf_notify` in net/ipv6/addrconf.c).
     let regains_ipv6 = link.mtu < LEAST_MTU_OF_IPV6 && after.inner_mtu() >= LEAST_MTU_OF_IPV6;
-    if regains_ipv6 && before.mtu < LEAST_MTU_OF_IPV6 && inside.has_ipv6() {
+    if regains_ipv6
+        && before.mtu < LEAST_MTU_OF_IPV6
+        && inside.has_ipv6()
+        && !after.follows_routers()
+    {
         let key = format!("net/ipv6/conf/{dev}/accept_ra");
         steps.push(Step::set(Side::Target, Sysctl::new(key, "0"), "0"));
     }

@@ -3,16 +3,13 @@
 //! Podman passes neither on to a plugin, and cannot be asked, because it keeps the container locked until the
 //! plugin has answered. Both of its databases hold each container's configuration as one JSON document.
 
+mod config;
 mod sqlite;
 
-use std::collections::BTreeMap;
 use std::fs;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use serde::Deserialize;
-use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use crate::container::Container;
@@ -20,6 +17,7 @@ use crate::created::is_id;
 use crate::health::Check;
 use crate::labels::EngineLabels;
 use crate::starting::Mount;
+use config::{Config, Labels, find_documents};
 use netpipe_base::{Error, Result, file};
 use netpipe_spec::labels::{
     ATTACH, DISCOVERY, EntryPoint, IN, OUT, SERVICE, depends_on_image, is_list, is_netpipes,
@@ -36,45 +34,7 @@ const FILES: [&str; 3] = [SQLITE, "libpod/db.sql", "libpod/bolt_state.db"];
 /// The bytes that are read of a database, which hold several thousand containers.
 const LONGEST: u64 = 128 << 20;
 
-/// The start of a container's document (`ContainerConfig` in libpod/container_config.go).
-const BEGIN: &str = r#"{"spec":"#;
-
 const INSTEAD: &str = "pass the lists as options instead: --network NETWORK:in=LIST,out=LIST";
-
-type Labels = BTreeMap<String, String>;
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Config {
-    id: String,
-    name: String,
-    pod: String,
-    #[serde(rename = "dnsServer")]
-    dns_servers: Vec<IpAddr>,
-    labels: Option<Labels>,
-    spec: Spec,
-    #[serde(rename = "rootfsImageID")]
-    image: String,
-    /// Whether it holds the namespaces of its pod.
-    #[serde(rename = "pause")]
-    is_infra: bool,
-    /// The container whose network it uses.
-    #[serde(rename = "netNsCtr")]
-    network_of: String,
-    healthcheck: Option<Check>,
-    #[serde(rename = "namedVolumes")]
-    volumes: Vec<Mount>,
-    /// Only the SQLite database has them here.
-    #[serde(rename = "newNetworks")]
-    networks: Option<BTreeMap<String, IgnoredAny>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Spec {
-    annotations: Labels,
-    mounts: Vec<Mount>,
-}
 
 /// The result of a search in Podman's databases.
 #[derive(Default)]
@@ -84,26 +44,43 @@ struct Search {
     guests: Vec<Config>,
     /// Whether the container's database was there. With `static_dir`, the usual place may have an unused one.
     is_read: bool,
+    /// Whether the container's id is in a database, in whatever format.
+    is_mentioned: bool,
     /// Whether any container in it has access lists or services.
     has_labels: bool,
     /// The directories that may be Podman's storage.
     roots: Vec<PathBuf>,
 }
 
-/// The container for which Podman calls this process as a plugin; none if Podman is not the caller.
+fn find_parent(pid: u32) -> Option<u32> {
+    let stat = procfile::read(format!("/proc/{pid}/stat")).ok()?;
+    stat.rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok()
+}
+
+/// The container for which Podman calls this process as a plugin; none if Podman is not the caller. A caller with
+/// another name counts as Podman if Podman's database has the container.
 pub fn find_callers_container(id: &str, warn: &dyn Fn(&str)) -> Option<Result<Container>> {
     let parent = std::os::unix::process::parent_id();
-    let stat = procfile::read(format!("/proc/{parent}/stat")).ok()?;
-    let above = stat.rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok()?;
+    // netavark stands between Podman and its plugins.
+    let callers = Vec::from_iter(std::iter::once(parent).chain(find_parent(parent)));
     let is_podman = |pid: &u32| {
         let program = fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
         let name = program.file_name().and_then(|name| name.to_str());
         // Nix calls it `.podman-wrapped`.
         name.is_some_and(|name| name.contains("podman"))
     };
-    // netavark stands between Podman and its plugins.
-    let podman = [parent, above].into_iter().find(is_podman)?;
-    Some(find_container(roots_of(podman), id, warn))
+    if let Some(podman) = callers.iter().copied().find(is_podman) {
+        return Some(find_container(roots_of(podman), id, warn));
+    }
+
+    let mut roots = Vec::from_iter(callers.into_iter().flat_map(roots_of));
+    roots.dedup();
+    let mut search = Search {
+        roots,
+        ..Search::default()
+    };
+    search.read_all(id);
+    (search.is_mentioned && is_id(id)).then(|| find_container(search.roots, id, warn))
 }
 
 /// The container of this id, in the first of these directories that has it. Its networks include the hook's links as one.
@@ -128,17 +105,28 @@ pub(super) fn find_container(
     let Some(own) = &found.own else {
         let error = Error::failed("cannot read the container's labels in Podman's database");
         return if found.has_labels {
-            Err(error.hint("try again"))
+            Err(error
+                .hint("try again; if this persists, netpipe does not know this version of Podman"))
         } else {
-            Ok(Container::default())
+            Ok(Container::unreadable(id))
         };
     };
     let labels = found.labels_of(own, &warn)?;
     found.refuse_members_lists(own, &labels)?;
     let has_hook = own.spec.annotations.contains_key(ATTACH);
-    let networks = own.networks.as_ref().map_or(0, BTreeMap::len) + usize::from(has_hook);
+    let networks = own.count_networks() + usize::from(has_hook);
+
+    let mut labels = EngineLabels::of_own(labels, Labels::new());
+    let unfiltered = EngineLabels::of_own(own.labels.clone().unwrap_or_default(), Labels::new());
+    if let Some(id) = unfiltered.find_hooked_container(&own.list_volume_sources())?
+        && let Some(service) = Search::run(found.roots.clone(), id).own
+    {
+        let service = found.labels_of(&service, &|_| ())?;
+        labels.inherit_from_service(&EngineLabels::of_own(service, Labels::new()));
+    }
     Ok(Container {
-        labels: EngineLabels::of_own(labels, Labels::new()),
+        labels,
+        hostname: own.spec.hostname.clone(),
         check: own.healthcheck.as_ref().and_then(Check::at_start),
         networks: networks.try_into().unwrap_or(u32::MAX),
         dns: own.dns_servers.clone(),
@@ -162,13 +150,7 @@ impl Search {
         // Another Podman may be writing to the file.
         for pause in [0, 20, 200] {
             std::thread::sleep(Duration::from_millis(pause));
-            let roots = found.roots.iter();
-            let files = roots.flat_map(|root| FILES.map(|file| root.join(file)));
-            for file in Vec::from_iter(files) {
-                if found.own.is_none() {
-                    found.read(&file, id);
-                }
-            }
+            found.read_all(id);
             if found.own.is_some() || !found.has_labels || is_of_build {
                 break;
             }
@@ -176,6 +158,16 @@ impl Search {
         found.has_labels &= !is_of_build;
         found.is_read &= found.own.is_some() || is_of_build;
         found
+    }
+
+    fn read_all(&mut self, id: &str) {
+        let roots = self.roots.iter();
+        let files = roots.flat_map(|root| FILES.map(|file| root.join(file)));
+        for file in Vec::from_iter(files) {
+            if self.own.is_none() {
+                self.read(&file, id);
+            }
+        }
     }
 
     fn read(&mut self, file: &Path, id: &str) {
@@ -190,8 +182,9 @@ impl Search {
         };
         for row in &rows {
             let text = String::from_utf8_lossy(row);
+            self.is_mentioned |= text.contains(id);
             self.has_labels |= [IN, OUT, SERVICE].iter().any(|it| text.contains(it));
-            for config in naming(&text, id) {
+            for config in find_documents(&text, id) {
                 if config.id == id {
                     self.own = Some(config);
                 } else if config.network_of == id && file.ends_with(SQLITE) {
@@ -271,20 +264,6 @@ impl Search {
     }
 }
 
-/// The documents in a text that are of the container with this id, or of one that uses its network.
-fn naming(text: &str, id: &str) -> Vec<Config> {
-    let mut found = Vec::new();
-    for key in ["id", "netNsCtr"] {
-        for (at, _) in text.match_indices(&format!(r#""{key}":"{id}""#)) {
-            let begin = text[..at].rfind(BEGIN).unwrap_or(at);
-            let mut documents =
-                serde_json::Deserializer::from_str(&text[begin..]).into_iter::<Config>();
-            found.extend(documents.next().and_then(std::result::Result::ok));
-        }
-    }
-    found
-}
-
 /// Where a Podman may have its storage. Options and settings can put it anywhere.
 fn roots_of(podman: u32) -> Vec<PathBuf> {
     let open = fs::read_dir(format!("/proc/{podman}/fd"));
@@ -309,19 +288,4 @@ fn roots_of(podman: u32) -> Vec<PathBuf> {
     let mut roots = Vec::from_iter(open.into_iter().chain([given.unwrap_or(usual)]));
     roots.dedup();
     roots
-}
-
-#[cfg(test)]
-mod tests {
-    use super::naming;
-
-    #[test]
-    fn documents_are_found_among_other_bytes() {
-        let text = r#"x{"spec":{},"id":"ab","dnsServer":["10.1.0.53"]}config{"spec":{},"id":"cd","netNsCtr":"ab"}{"#;
-        let found = naming(text, "ab");
-        let ids = Vec::from_iter(found.iter().map(|config| config.id.as_str()));
-        assert_eq!(ids, ["ab", "cd"]);
-        assert_eq!(found[0].dns_servers.len(), 1);
-        assert!(naming(text, "a").is_empty() && naming(&text[..30], "ab").is_empty());
-    }
 }

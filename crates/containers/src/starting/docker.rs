@@ -35,12 +35,31 @@ struct Described {
     #[serde(rename = "ID")]
     id: String,
     name: String,
-    #[serde(default)]
-    state: Process,
-    #[serde(default)]
     config: Config,
     #[serde(default)]
     network_settings: NetworkSettings,
+}
+
+/// The part of the same file on which no access list depends.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Summary {
+    #[serde(rename = "ID")]
+    id: String,
+    name: String,
+    #[serde(default)]
+    state: Process,
+    #[serde(default)]
+    config: LegacyMac,
+    #[serde(default)]
+    network_settings: NetworkSettings,
+}
+
+/// Where Docker before 25 has the value of `--mac-address`.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct LegacyMac {
+    mac_address: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -50,19 +69,27 @@ struct Process {
     pid: i64,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
 struct Config {
     hostname: Option<String>,
+    /// Docker writes this field even if it is empty. A file without it is refused, and never read as "no labels".
+    #[serde(deserialize_with = "Option::deserialize")]
     labels: Option<BTreeMap<String, String>>,
     healthcheck: Option<Check>,
 }
 
 /// The options of a container, in `hostconfig.json`.
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Options {
     dns: Option<Vec<String>>,
+    volumes_from: Option<Vec<String>>,
+    annotations: Option<BTreeMap<String, String>>,
+}
+
+fn read_options(directory: &Path) -> Options {
+    read_json(&directory.join("hostconfig.json")).unwrap_or_default()
 }
 
 /// The directory of a container. Docker has its root file system and the files that it mounts into
@@ -73,17 +100,41 @@ pub(super) fn directory(id: &str, bundle: &Bundle) -> Option<PathBuf> {
     all.find(|directory| directory.join(FILE).exists())
 }
 
-/// The labels of a container, with those of its image.
-pub(super) fn labels(directory: &Path) -> Option<BTreeMap<String, String>> {
-    read_json::<Described>(&directory.join(FILE))
-        .ok()?
-        .config
-        .labels
+/// Whether a container has a label for netpipe, its own or its image's. A file of unknown format is searched as text.
+pub(super) fn has_netpipe_label(directory: &Path) -> bool {
+    let file = directory.join(FILE);
+    match read_json::<Described>(&file) {
+        Ok(described) => {
+            let labels = described.config.labels.unwrap_or_default();
+            labels.keys().any(|name| is_netpipes(name))
+        }
+        Err(_) => fs::read_to_string(file).is_ok_and(|text| text.contains("\"netpipe.")),
+    }
+}
+
+/// Gives the container of a `pre_start` hook the labels of its service. `read_labels` returns those of a container
+/// in a directory.
+fn inherit_from_service(
+    labels: &mut EngineLabels,
+    directory: &Path,
+    read_labels: impl FnOnce(&Path) -> Result<BTreeMap<String, String>>,
+) -> Result<()> {
+    let sources = read_options(directory).volumes_from.unwrap_or_default();
+    let Some(id) = labels.find_hooked_container(&sources)? else {
+        return Ok(());
+    };
+    let service = directory.with_file_name(id);
+    // A container that was started with `--volumes-from` may outlive that container.
+    if service.exists() {
+        let annotations = read_options(&service).annotations.unwrap_or_default();
+        labels.inherit_from_service(&EngineLabels::of_own(read_labels(&service)?, annotations));
+    }
+    Ok(())
 }
 
 /// The labels of the containers that a Docker before 28 may be connecting: it has just written their /etc/hosts
 /// (`setupResolutionFiles` in moby's libnetwork), and they have no process yet.
-pub fn about_to_start(data_root: &Path) -> Vec<BTreeMap<String, String>> {
+pub fn about_to_start(data_root: &Path) -> Vec<Result<EngineLabels>> {
     const LATELY: std::time::Duration = std::time::Duration::from_secs(5);
     let all = fs::read_dir(data_root.join("containers"))
         .into_iter()
@@ -94,17 +145,36 @@ pub fn about_to_start(data_root: &Path) -> Vec<BTreeMap<String, String>> {
         // Docker writes its file again when the container has started, and when it has ended.
         let hosts = written("hosts").filter(|it| it.elapsed().is_ok_and(|age| age < LATELY))?;
         written(FILE).filter(|it| *it <= hosts)?;
-        let described: Described = read_json(&entry.path().join(FILE)).ok()?;
-        (described.state.pid == 0).then(|| described.config.labels.unwrap_or_default())
+        let is_running =
+            read_json::<Summary>(&entry.path().join(FILE)).is_ok_and(|it| it.state.pid != 0);
+        (!is_running).then(|| read_merged_labels(&entry.path()))
     });
     starting.collect()
+}
+
+/// The labels of the container in a directory, with those of its image.
+fn read_merged_labels(directory: &Path) -> Result<EngineLabels> {
+    let read_labels = |directory: &Path| {
+        let described: Described = read_json(&directory.join(FILE))?;
+        Ok(described.config.labels.unwrap_or_default())
+    };
+    let mut labels = EngineLabels::of_own(read_labels(directory)?, BTreeMap::new());
+    inherit_from_service(&mut labels, directory, read_labels)?;
+    Ok(labels)
 }
 
 /// An image, as far as it matters here.
 #[derive(Default, Deserialize)]
 struct Image {
     #[serde(default)]
-    config: Config,
+    config: ImageConfig,
+}
+
+/// The OCI image specification leaves empty labels out.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct ImageConfig {
+    labels: Option<BTreeMap<String, String>>,
 }
 
 /// `sha256:HEX`, the name of a file.
@@ -170,12 +240,15 @@ fn hex(digest: &str) -> Result<&str> {
     hex.ok_or_else(|| Error::failed("its image has an unknown name"))
 }
 
-pub(super) fn starting(state: &State, bundle: &Bundle, directory: &Path) -> Result<Starting> {
-    let described: Described = read_json(&directory.join(FILE))?;
-    let all = directory.parent().unwrap_or(directory);
+/// A container's labels without those of its image.
+fn separate_labels(
+    described: &Described,
+    all: &Path,
+    bundle: &Path,
+) -> Result<BTreeMap<String, String>> {
     let mut labels = described.config.labels.clone().unwrap_or_default();
     if labels.keys().any(|name| depends_on_image(name)) {
-        match of_image(&described, all, &state.bundle) {
+        match of_image(described, all, bundle) {
             Ok(of_image) => set_aside(&mut labels, |name, value| {
                 of_image.get(name).is_some_and(|it| it == value)
             }),
@@ -193,16 +266,27 @@ pub(super) fn starting(state: &State, bundle: &Bundle, directory: &Path) -> Resu
             }
         }
     }
+    Ok(labels)
+}
+
+pub(super) fn starting(state: &State, bundle: &Bundle, directory: &Path) -> Result<Starting> {
+    let described: Described = read_json(&directory.join(FILE))?;
+    let all = directory.parent().unwrap_or(directory);
+    let labels = separate_labels(&described, all, &state.bundle)?;
+    // Annotations come from `docker run --annotation` alone; Docker takes none from images.
+    let mut labels = EngineLabels::of_own(labels, state.annotations.clone());
+    inherit_from_service(&mut labels, directory, |service| {
+        separate_labels(&read_json(&service.join(FILE))?, all, &state.bundle)
+    })?;
+
     let own = dockers_resolv_conf(all, &state.id);
-    let options = read_json::<Options>(&directory.join("hostconfig.json"));
     Ok(Starting {
         container: Container {
             hostname: described.config.hostname,
-            // Annotations come from `docker run --annotation` alone; Docker takes none from images.
-            labels: EngineLabels::of_own(labels, state.annotations.clone()),
+            labels,
             check: described.config.healthcheck.and_then(|it| it.at_start()),
             networks: described.network_settings.count(),
-            dns: dns_servers(options.ok().and_then(|options| options.dns)),
+            dns: dns_servers(read_options(directory).dns),
             resolv_conf: (bundle.resolv_conf() == Some(own.as_path())).then_some(own),
             ..Container::new(described.id, &described.name, state.pid.into())
         },
@@ -231,8 +315,32 @@ pub(super) fn find(all: &Path, name: &str) -> Result<Option<Container>> {
 }
 
 fn described(file: &Path) -> Result<Container> {
-    let described: Described = read_json(file)?;
-    let Process { running, pid } = described.state;
+    let summary: Summary = read_json(file)?;
+    let Process { running, pid } = summary.state;
     let pid = if running { pid } else { 0 };
-    Ok(Container::new(described.id, &described.name, pid))
+
+    let networks = summary.network_settings.networks.into_iter().flatten();
+    let macs = networks.filter_map(|(_, network)| network.requested_mac);
+    let mut macs = macs.chain(summary.config.mac_address);
+    Ok(Container {
+        requested_mac: macs.find_map(|text| text.parse().ok()),
+        ..Container::new(summary.id, &summary.name, pid)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Described, Summary};
+
+    const DOCUMENT: &str = r#"{"ID":"ab","Name":"/web","Config":{"Labels":null}}"#;
+
+    #[test]
+    fn a_file_without_the_field_for_labels_is_refused() {
+        assert!(serde_json::from_str::<Described>(DOCUMENT).is_ok());
+        for field in ["Config", "Labels"] {
+            let text = DOCUMENT.replace(field, "Renamed");
+            assert!(serde_json::from_str::<Described>(&text).is_err(), "{field}");
+            assert!(serde_json::from_str::<Summary>(&text).is_ok(), "{field}");
+        }
+    }
 }

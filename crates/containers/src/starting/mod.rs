@@ -287,6 +287,17 @@ pub fn resolv_conf(directory: &Path, id: &str) -> Option<PathBuf> {
     }
 }
 
+/// The resolv.conf of a running container of Podman's, in Podman's default `runroot`.
+pub fn find_podmans_resolv_conf(id: &str) -> Option<PathBuf> {
+    let stores = std::fs::read_dir("/run/containers/storage")
+        .ok()
+        .filter(|_| is_id(id))?;
+    let mut files = stores
+        .flatten()
+        .map(|store| store.path().join(id).join("userdata/resolv.conf"));
+    files.find(|file| file.exists())
+}
+
 fn dockers_resolv_conf(directory: &Path, id: &str) -> PathBuf {
     directory.join(id).join("resolv.conf")
 }
@@ -295,10 +306,8 @@ fn dockers_resolv_conf(directory: &Path, id: &str) -> PathBuf {
 pub fn has_own_labels(bundle: &Path, id: &str) -> bool {
     read_json::<Bundle>(&bundle.join("config.json")).is_ok_and(|bundle| {
         let directory = docker::directory(id, &bundle);
-        let labels = directory.and_then(|directory| docker::labels(&directory));
-        let labels = labels.unwrap_or_default();
-        let mut names = bundle.annotations.keys().chain(labels.keys());
-        names.any(|name| is_netpipes(name))
+        bundle.annotations.keys().any(|name| is_netpipes(name))
+            || directory.is_some_and(|directory| docker::has_netpipe_label(&directory))
     })
 }
 

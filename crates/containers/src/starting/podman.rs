@@ -77,6 +77,7 @@ pub(super) fn starting(state: &State, bundle: &Bundle) -> Result<Starting> {
         container: Container {
             labels: EngineLabels::of_own(BTreeMap::clone(&found.labels), labels),
             resolv_conf: resolv_conf(&listed.id, bundle),
+            labels_unknown: found.labels_unknown,
             check: found.check,
             hostname: bundle.hostname.clone(),
             networks: connected(state.pid, &[]),

@@ -112,9 +112,10 @@ fn guess(driver: &Driver, ctx: &Context, record: &AttachmentRecord) -> Result<bo
     };
     let all = about_to_start(root);
     drop(known);
-    let each = all
-        .iter()
-        .map(|labels| ContainerLabels::parse(labels).lists.unwrap_or(CLOSED));
+    let each = all.into_iter().map(|labels| {
+        let lists = labels.and_then(|labels| ContainerLabels::parse(&labels).lists);
+        lists.unwrap_or(CLOSED)
+    });
     let lists = Lists::until_started(&Vec::from_iter(each));
     if !lists.is_empty() {
         access::set(ctx, record, lists, |_| {})?;
@@ -179,7 +180,9 @@ pub(super) fn follow(
     found: &Container,
 ) -> Result<AttachmentRecord> {
     let is_known = !record.awaits_engine() || record.dns.is_some();
-    if is_known || !found.labels.has_lists() && record.lists().is_empty() {
+    let hooked = found.labels.find_hooked_container(&found.volumes_from);
+    let may_have_lists = found.labels.has_lists() || !matches!(hooked, Ok(None));
+    if is_known || !may_have_lists && record.lists().is_empty() {
         return Ok(record.clone());
     }
     // Elsewhere, the agent reports the labels as having no effect.
@@ -187,11 +190,15 @@ pub(super) fn follow(
         return Ok(record.clone());
     };
     let name = shown(&found.name);
-    let mut labels = found.labels.clone();
-    ctx.engine()?
-        .remove_image_labels(&mut labels, &ctx.interrupt)?;
-    let labels = labels.parse();
-    let lists = labels.lists.unwrap_or_else(|error| {
+    let (lists, role) = match hooked {
+        Ok(_) => {
+            let labels = ctx.engine()?.read_effective_labels(found, &ctx.interrupt)?;
+            let role = found.with_labels(labels.clone()).compose_role();
+            (labels.parse().lists, role)
+        }
+        Err(error) => (Err(error), None),
+    };
+    let lists = lists.unwrap_or_else(|error| {
         let why = one_line(&error);
         ctx.warn(format!(
             "all connections to and from container `{name}` are blocked: {why}"
@@ -204,7 +211,7 @@ pub(super) fn follow(
             || lists.outbound.is_some()
                 && record.outbound.is_none()
                 && before.outbound != CLOSED.outbound;
-    let after = access::set(ctx, record, lists, |_| {})?;
+    let after = access::set(ctx, record, lists, |after| after.compose = role)?;
     if let Some(network) = record.network.as_ref().filter(|_| was_open) {
         ctx.warn(format!(
             "the access lists of `{name}` took effect only after its start, as can happen before Docker 28; \

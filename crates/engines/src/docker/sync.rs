@@ -197,7 +197,7 @@ fn sync_endpoint(
     }
     let place = Place::in_sandbox(target, sandbox, &Wait::default())?;
     let mut site = Site::open(ctx, &place, |_| inspect::settings(record))?;
-    let Some(after) = moved(ctx, record, &site, endpoint)? else {
+    let Some(after) = moved(ctx, record, &mut site, endpoint)? else {
         return Ok(None);
     };
     let after = AttachmentRecord {
@@ -215,8 +215,18 @@ fn sync_endpoint(
         }
     }
     let all = registry.of_target(target)?;
-    let after = repair::record(ctx, &mut site, &after, &all)?.unwrap_or(after);
-    if after.announces() {
+    let repaired = repair::record(
+        ctx,
+        &mut site,
+        &after,
+        &all,
+        repair::InsideRepair::AddMissing,
+    )?;
+    let after = repaired.unwrap_or(after);
+    let link = site.inside.link(&after.owner.ifname);
+    let is_as_docker_left_it =
+        link.is_some_and(|link| link.up && (after.shares_mac() || link.mac == Some(after.mac)));
+    if after.announces() && is_as_docker_left_it {
         // Neighbours may still map the addresses to the previous start's MAC.
         site.executor(ctx).run(&[Step::Announce {
             dev: after.owner.ifname.clone(),
@@ -232,13 +242,13 @@ fn sync_endpoint(
 fn moved(
     ctx: &Context,
     record: &AttachmentRecord,
-    site: &Site<'_>,
+    site: &mut Site<'_>,
     endpoint: &Endpoint,
 ) -> Result<Option<AttachmentRecord>> {
-    let inside = &site.inside;
-    let Some(link) = inspect::find_renamed(record, inside) else {
+    let Some(link) = inspect::find_moved_link(record, &mut site.host, &site.inside)? else {
         return Ok(None);
     };
+    let inside = &site.inside;
     let mut after = record.clone();
     after.owner.target = site.place.target.clone();
     after.owner.ifname = link.name.parse()?;

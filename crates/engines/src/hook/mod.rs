@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::hook::dns::Listing;
 use labels::Labels;
+use netpipe_attach::access::note_unknown_labels;
 use netpipe_attach::at_start;
 use netpipe_attach::attach::Outcome;
 use netpipe_attach::services::offer::connect_with_optional_ports;
@@ -145,10 +146,13 @@ fn connect(
     };
     let all = &starting.container.labels;
     let needs_ports = all.has_offer() && (starting.is_dockers() || all.is_annotation(PUBLISH));
-    let outcomes = match needs_ports {
+    let mut outcomes = match needs_ports {
         true => attach(&labels.offer)?,
         false => connect_with_optional_ports(ctx, &target, &labels.offer, attach)?,
     };
+    for outcome in &mut outcomes {
+        note_unknown_labels(ctx, &mut outcome.record, starting.container.labels_unknown)?;
+    }
     let records: Vec<_> = outcomes.iter().map(|outcome| &outcome.record).collect();
     crate::hook::dns::prefer(ctx, starting, &records);
     for record in records

@@ -16,23 +16,24 @@ use serde_json::{Value, json};
 use crate::builtin::{Map, take};
 use crate::options::{add_aliases, set_once};
 use crate::{Reply, bridge, one_line};
-use netpipe_attach::access::set_compose_role;
+use netpipe_attach::access::{note_unknown_labels, set_compose_role};
 use netpipe_attach::change::resolver::note_servers;
 use netpipe_attach::services::{health, offer};
 use netpipe_attach::{attach, engine_host, engine_network, multihomed, publish};
 use netpipe_base::{Context as _, Error, Result, file};
 use netpipe_containers::Container;
 use netpipe_containers::podman_database::find_callers_container;
-use netpipe_context::{Context, DriverCall, Origin, Purpose, Warn};
+use netpipe_context::{Context, DriverCall, Origin, Purpose, Warn, links};
+use netpipe_host::bridge::ovs_bridge;
 use netpipe_registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName};
 use netpipe_spec::labels::{asks_for_discovery, meant};
 use netpipe_spec::{
-    Attachment, ContainerLabels, IfName, LinkConfig, Lists, NetworkSpec, ServicesAndPorts, Target,
-    shown,
+    AddressSpec, Attachment, ContainerLabels, DhcpHostname, IfName, LEAST_MTU_OF_IPV6, LinkConfig,
+    LinkKind, Lists, NetworkSpec, ServicesAndPorts, Sysctl, Target, shown,
 };
 use netpipe_sys::boot::{self, Phase};
 use netpipe_sys::signal::Interrupt;
-use netpipe_sys::syslog;
+use netpipe_sys::{sysctl, syslog};
 use network::{Network, SERVERS};
 use ports::PortMapping;
 
@@ -178,7 +179,7 @@ fn setup(mut request: Request, netns: &str, warn: Warn<'_>) -> Result<Value> {
         let network = &request.network;
         let found =
             find_callers_container(&request.container_id, &|text| ctx.warn_once(text.into()));
-        let found = found.transpose()?.unwrap_or_default();
+        let found = found.unwrap_or_else(|| Ok(Container::unreadable(&request.container_id)))?;
         let record = offer::connect_with_optional_ports(
             ctx,
             &target,
@@ -187,6 +188,7 @@ fn setup(mut request: Request, netns: &str, warn: Warn<'_>) -> Result<Value> {
         );
         let mut record = record.inspect_err(|_| remove_bridge(ctx, network))?;
         set_compose_role(ctx, &mut record, found.compose_role());
+        note_unknown_labels(ctx, &mut record, found.labels_unknown)?;
         if asks_for_discovery(&found.labels) {
             crate::asker::announce(ctx, &request.container_id, &record);
         }
@@ -231,12 +233,20 @@ fn connect(
     let ips = own.static_ips.as_deref().unwrap_or_default();
     let (_, mut args) = network.args(ips, &own.interface_name)?;
     own.apply(&mut args.options, container.labels.parse().lists?, warn)?;
+    if args.addresses.contains(&AddressSpec::Dhcp) && args.options.dhcp_hostname.is_none() {
+        let hostname = container.hostname.as_deref();
+        args.options.dhcp_hostname =
+            hostname.and_then(|it| it.parse().ok().or_else(|| DhcpHostname::near(it)));
+    }
     if let Some((name, addresses)) = network.own_bridge() {
         bridge::make(ctx, &name, &args.options, &addresses)?;
     }
     let mut request = attach::request(ctx, target, args)?;
     (request.ranges, request.exclude) = (network.ranges(), network.excluded());
     let (_, mut spec) = engine_host::network_of(ctx, &request)?;
+    if !network.internal {
+        follow_routers(ctx, &mut request, &own.interface_name)?;
+    }
     let aliases = own.aliases.as_deref().unwrap_or_default();
     add_aliases(ctx, &mut request.aliases, aliases);
     if spec.gives_default_route() {
@@ -266,6 +276,36 @@ fn connect(
     let record = engine_network::connect(ctx, &request.validated()?)?.record;
     offer::retire(ctx, &record, &others);
     Ok(record)
+}
+
+/// As with netavark's macvlan and ipvlan, a container in a LAN takes routes from router advertisements, but no addresses.
+fn follow_routers(ctx: &Context, request: &mut Attachment, ifname: &IfName) -> Result<()> {
+    let parent = links::find(&mut ctx.host_netlink()?, &request.link.name)?;
+    let is_on_nic = match request.link.kind {
+        Some(kind) => matches!(kind, LinkKind::Macvlan | LinkKind::Ipvlan),
+        None => {
+            parent.as_ref().is_some_and(|link| !link.is_bridge())
+                && !ovs_bridge::has(ctx, &request.link.name)?
+        }
+    };
+    let mtu = request.mtu.map(|it| it.0).or(parent.map(|link| link.mtu));
+    let has_ipv6 = mtu.is_some_and(|mtu| mtu >= LEAST_MTU_OF_IPV6)
+        && sysctl::get("net/ipv6/conf/default/accept_ra").is_some();
+    let asks_itself = request
+        .addresses
+        .iter()
+        .any(|it| matches!(it, AddressSpec::Slaac | AddressSpec::Dhcp6));
+    let key = |name| format!("net/ipv6/conf/{ifname}/{name}");
+    let is_set = |name| request.sysctls.iter().any(|it| it.key == key(name));
+    if !is_on_nic || !has_ipv6 || asks_itself || is_set("accept_ra") {
+        return Ok(());
+    }
+
+    if !is_set("autoconf") {
+        request.sysctls.push(Sysctl::new(key("autoconf"), "0"));
+    }
+    request.sysctls.push(Sysctl::new(key("accept_ra"), "1"));
+    Ok(())
 }
 
 /// The first of a container's networks with a way out gets its default route and its ports.

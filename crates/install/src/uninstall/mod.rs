@@ -129,7 +129,9 @@ impl Uninstall {
         reported(&plan.ctx, stopped)?;
         drop(suspended);
         netpipe_host::dns::fallback::retire_server(&state_dir);
-        let _ = std::fs::remove_dir_all(agent::notes(&state_dir, "endpoints"));
+        for kind in ["endpoints", "disconnected", "flows"] {
+            let _ = std::fs::remove_dir_all(agent::notes(&state_dir, kind));
+        }
 
         // The host's own store has no networks, so by it the routers and NAT of a shared store's are leftovers.
         let alone = Settings {

@@ -82,6 +82,7 @@ codes! {
     LinkUnused            "records"         Warning  0,
     LabelMistake          "access labels"   Problem  8 ContainerCrashing ContainerDisconnected,
     LabelIgnored          "access labels"   Warning  0,
+    LabelsUnknown         "access labels"   Problem  0,
     ListMistake           "access lists"    Problem  5,
     ListDoubtful          "access lists"    Warning  0 EngineDown,
     TrafficDenied         "access lists"    Warning  0,

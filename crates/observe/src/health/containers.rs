@@ -3,6 +3,7 @@
 use super::hooks::{check_hooks, list_hooked};
 use super::listening::find_closed_port;
 use crate::finding::{Code, Finding};
+use netpipe_attach::disconnected::{self, Disconnected};
 use netpipe_base::{Kind, Result};
 use netpipe_containers::{ListedContainer, condition::Condition, networks::DRIVER};
 use netpipe_context::Context;
@@ -71,6 +72,32 @@ pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
     let fix = format!("if they are needed: docker start {names}");
     all.extend((!stopped.is_empty()).then(|| Code::ContainerStopped.about(names, detail).fix(fix)));
     Ok(all)
+}
+
+/// The running targets that netpipe itself has disconnected, and that are not in that network again.
+pub fn find_disconnected(ctx: &Context) -> Result<Vec<Finding>> {
+    let describe = |note: Disconnected| {
+        let Disconnected {
+            target,
+            network,
+            reason,
+            ..
+        } = &note;
+        let detail = format!(
+            "netpipe has disconnected `{target}` from network `{network}`, because {reason}"
+        );
+        let connect = match note.restart_command() {
+            Some(restart) => restart,
+            None => format!("netpipe attach {target} net:{network}"),
+        };
+        let fix = format!(
+            "add the network again if it is missing, then: {connect}; to accept this: netpipe detach {target}"
+        );
+        Code::ContainerDisconnected
+            .about(target.to_string(), detail)
+            .fix(fix)
+    };
+    Ok(disconnected::list(ctx)?.into_iter().map(describe).collect())
 }
 
 fn judge_condition(

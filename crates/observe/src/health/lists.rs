@@ -21,6 +21,23 @@ pub fn check_labels(ctx: &Context) -> Result<Vec<Finding>> {
     Ok(convert_doubts(unguarded(ctx, None)?, codes, fix))
 }
 
+/// The containers that Podman has started without netpipe finding their labels.
+pub fn find_unknown_labels(ctx: &Context) -> Result<Vec<Finding>> {
+    let fix = "restart it with its lists as options, or as annotations with a device: --network NETWORK:in=LIST,out=LIST; \
+               `in=any` states that it needs none";
+    let mut all = Vec::new();
+    for record in ctx.registry()?.attachments()?.records {
+        if record.labels_unknown && record.lists().is_empty() && record.boot_id == ctx.boot_id()? {
+            let name = record.owner.target.to_string();
+            let detail = format!(
+                "container `{name}` is not in Podman's database, so access lists in its labels have no effect"
+            );
+            all.push(Code::LabelsUnknown.about(name, detail).fix(fix));
+        }
+    }
+    Ok(all)
+}
+
 fn convert_doubts(all: Vec<Doubt>, [doubt, mistake]: [Code; 2], fix: &str) -> Vec<Finding> {
     let code = |it: &Doubt| doubt.or_if(it.is_mistake, mistake);
     let convert = |it: Doubt| code(&it).about(it.subject, it.text).fix(fix);

@@ -60,6 +60,8 @@ pub fn examine(ctx: &Context, places: &Places, has_store: bool, extent: Extent) 
     run("ports", compares, ports::examine);
     run("access lists", compares && is_online, lists::check_entries);
     run("access labels", has_containers, lists::check_labels);
+    run("access labels", has_store, lists::find_unknown_labels);
+    run("containers", has_store, containers::find_disconnected);
     run("denied traffic", is_online && has_dns, lists::find_denials);
     run("network manager", has_store, managers::examine);
     run("uplinks", has_store, uplinks::examine);

@@ -85,6 +85,7 @@ pub fn configuring(
         routes: &[],
         sysctls: &[],
         announce: record.announce,
+        follows_routers: false,
     };
     addressing::steps(&wanted, end.inside)
 }

@@ -19,6 +19,9 @@ pub const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
 /// Proves that Compose has created the container. An image that Compose has built names a project and a service too.
 pub const COMPOSE_HASH: &str = "com.docker.compose.config-hash";
 
+/// The kind of hook that a container runs, such as `pre_start`. Compose 5.3 does not set it.
+pub const COMPOSE_HOOK: &str = "com.docker.compose.hook";
+
 /// A way in which a container gets a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EntryPoint {

@@ -127,6 +127,7 @@ impl Plug {
         let link = link(kind, name);
         let mut request = Attachment::new(self.guest.clone(), link, Vec::new());
         request.ifname = Some(self.ifname(kind)?);
+        request.is_from_pipework = true;
         if kind.has_host_end() {
             request.pid_names = self.options.local.is_none();
             request.host_ifname.clone_from(&self.options.local);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::Problems;
 use super::tree::{self, Node, Value};
-use crate::ComposeName;
+use crate::{ComposeName, Mac};
 
 /// The services that a project has at least, each with the number of `post_start` hooks that it has at least.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -18,6 +18,19 @@ fn find_value<'n>(node: &'n Node, key: &str) -> Option<&'n Node> {
         .iter()
         .find(|entry| entry.key == key)
         .map(|entry| &*entry.node)
+}
+
+/// The `mac_address` of a service, if its project's files state it literally. Compose does not pass it on to Docker for
+/// a service with `network_mode`.
+pub fn find_mac_address(files: &[String], service: &ComposeName) -> Option<Mac> {
+    files.iter().rev().find_map(|text| {
+        let root = tree::parse(text, &mut Problems::default())?;
+        let service = find_value(find_value(&root, "services")?, service.as_str())?;
+        match &find_value(service, "mac_address")?.value {
+            Value::Text(text) => text.parse().ok(),
+            _ => None,
+        }
+    })
 }
 
 impl ComposeOutline {

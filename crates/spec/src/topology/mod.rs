@@ -11,7 +11,7 @@ mod tree;
 mod write;
 
 pub use attachment::{AttachmentItem, write_config};
-pub use compose_outline::ComposeOutline;
+pub use compose_outline::{ComposeOutline, find_mac_address};
 pub use problem::{Problem, Problems, Spot};
 pub use sections::{BridgeItem, NetworkItem, PortItem, TunnelItem, VlanItem};
 pub use write::{Fill, Part};

@@ -125,7 +125,9 @@ pub(crate) fn mending(
     {
         steps.extend(ovs_side::mending(record, side)?);
     }
-    steps.extend(configuring(record, all, found, inside)?);
+    if !inside.is_self_managed {
+        steps.extend(configuring(record, all, found, inside)?);
+    }
     if let HostSide::OnNic(side) = host {
         steps.extend(side.ways_to(record));
     }

@@ -3,10 +3,12 @@
 mod in_place;
 mod name_clash;
 
+use std::net::IpAddr;
+
 use super::transaction::{self, Reservation};
 use crate::access::labels;
 use crate::inspect::drift::{Drift, needs_rebuild};
-use crate::inspect::{drift, find_renamed, host_side, missing_rules};
+use crate::inspect::{HostSide, drift, find_moved_link, host_side, missing_rules, self_managed};
 use crate::link::{displaced, names, nic, phys, steps, veth};
 use crate::services::{backend, health};
 use crate::{dhcp, inherited};
@@ -38,6 +40,58 @@ fn warn_of_stopped(ctx: &Context, found: &[Drift]) {
     }
 }
 
+/// What a repair changes in a container with `NET_ADMIN`. In other targets it restores everything.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum InsideRepair {
+    /// Nothing but a missing link, because netpipe has configured the link before.
+    Skip,
+    /// The routes and settings that the engine does not apply. The container's programs run already.
+    AddMissing,
+    /// Everything, because the request itself has changed the link.
+    Restore,
+}
+
+impl InsideRepair {
+    fn find_drift(
+        self,
+        ctx: &Context,
+        site: &mut Site<'_>,
+        record: &AttachmentRecord,
+        all: &[AttachmentRecord],
+        host: &HostSide,
+    ) -> Result<Vec<Drift>> {
+        let whole = |inside: &Inside| Ok(drift(ctx.boot_id()?, record, all, host, inside));
+        if self == Self::Restore {
+            return whole(&site.inside);
+        }
+
+        let processes = site.place.container_processes();
+        let inside = &mut site.inside;
+        let found = self_managed::find_drift(ctx, processes.as_ref(), record, all, host, inside)?;
+        if self == Self::Skip || !inside.is_self_managed {
+            return Ok(found);
+        }
+
+        inside.is_self_managed = false;
+        let mut missing = whole(inside)?;
+        let dev = &record.owner.ifname;
+        let is_unusable = |one: &Drift| match one {
+            Drift::Down(name) | Drift::NoLink(name) => name == dev,
+            one => matches!(one, Drift::NoAddress(_)),
+        };
+        if missing.iter().any(is_unusable) {
+            // Routes cannot be added to a link that the container has taken over.
+            inside.is_self_managed = true;
+            return Ok(found);
+        }
+        missing.retain(|one| match one {
+            Drift::Mtu(name, ..) | Drift::Mac(name) => name != dev,
+            one => !matches!(one, Drift::Overtaken(_)),
+        });
+        Ok(missing)
+    }
+}
+
 /// Makes the kernel match a record, one of the target's `all`. Returns the updated record, or none
 /// if there was no drift.
 ///
@@ -48,6 +102,7 @@ pub fn record(
     site: &mut Site<'_>,
     record: &AttachmentRecord,
     all: &[AttachmentRecord],
+    inside_repair: InsideRepair,
 ) -> Result<Option<AttachmentRecord>> {
     let labelled = labels::hand_over(ctx, site.place, record)?;
     let record = labelled.as_ref().unwrap_or(record);
@@ -62,7 +117,10 @@ pub fn record(
         guard::hide_others(ctx, record);
     }
     let repaired = loop {
-        match attempt(ctx, site, record, all) {
+        let outcome = attempt(ctx, site, record, all, inside_repair);
+        // What the caller goes on to do is a user's request, which applies in any container.
+        site.inside.is_self_managed = false;
+        match outcome {
             Err(_) if neighbours::ask(ctx)? => {}
             done => break done?,
         }
@@ -81,9 +139,10 @@ fn attempt(
     site: &mut Site<'_>,
     record: &AttachmentRecord,
     all: &[AttachmentRecord],
+    inside_repair: InsideRepair,
 ) -> Result<Option<AttachmentRecord>> {
     let host = host_side(ctx, &mut site.host, record)?;
-    let found = drift(ctx.boot_id()?, record, all, &host, &site.inside);
+    let found = inside_repair.find_drift(ctx, site, record, all, &host)?;
     if found.is_empty() {
         return Ok(None);
     }
@@ -98,7 +157,7 @@ fn attempt(
     // Compare again under the lock of the bridge, which may have to be created.
     let lock = ctx.lock_bridge(&record.link)?;
     let host = host_side(ctx, &mut site.host, record)?;
-    let found = drift(ctx.boot_id()?, record, all, &host, &site.inside);
+    let found = inside_repair.find_drift(ctx, site, record, all, &host)?;
     if needs_rebuild(record, &found) {
         // The link vanished while we waited for the lock. Both ends go together.
         drop(lock);
@@ -192,13 +251,20 @@ fn lease_again(
     dhcp::change(ctx, site, &record, &questions, None)
 }
 
-/// Removes a record's link from the snapshot. Even if it was renamed, it is deleted with the host
-/// end.
-fn forget_link(inside: &mut Inside, record: &AttachmentRecord) {
-    inside.forget(&record.owner.ifname);
-    if let Some(index) = find_renamed(record, inside).map(|link| link.index) {
+/// Removes a record's link from the snapshot, whatever name and MAC it has by now, because the repair deletes it.
+/// Returns the addresses that it has.
+fn forget_link(site: &mut Site<'_>, record: &AttachmentRecord) -> Result<Vec<IpAddr>> {
+    let index = find_moved_link(record, &mut site.host, &site.inside)?.map(|link| link.index);
+    let inside = &mut site.inside;
+    let addresses = index.iter().flat_map(|index| inside.addresses_of(*index));
+    let addresses = addresses.map(|held| held.ip.ip()).collect();
+    if let Some(index) = index {
         inside.forget_index(index);
     }
+    if !inside.is_self_managed {
+        inside.forget(&record.owner.ifname);
+    }
+    Ok(addresses)
 }
 
 /// Resolves and prepares the bridge or NIC for the recreated link.
@@ -262,12 +328,14 @@ fn rebuild(
     inherited::update_for_rebuild(ctx, &mut pending)?;
     let mut steps = taking_down(ctx, site, record, &mut pending)?;
     let found = attach_point(ctx, site, record, &mut pending)?;
-    let own = pending.addresses.iter().map(|ip| ip.ip());
-    neighbours::check_again(ctx, &mut site.host, record, &found, own)?;
     let same_netns = record.is_of(ctx.boot_id()?, site.inside.cookie);
+    let mut unheld = Vec::from_iter(pending.addresses.iter().map(|ip| ip.ip()));
     if same_netns {
-        forget_link(&mut site.inside, record);
+        // The old link would answer a probe itself, perhaps with another MAC.
+        let held = forget_link(site, record)?;
+        unheld.retain(|ip| !held.contains(ip));
     }
+    neighbours::check_again(ctx, &mut site.host, record, &found, unheld.into_iter())?;
     for address in &pending.addresses {
         site.inside
             .check_free(*address, &record.owner.ifname, record.same_subnet)?;

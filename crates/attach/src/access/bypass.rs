@@ -1,0 +1,58 @@
+//! Finds the networks of an engine on which a container's access lists do not apply.
+
+use std::collections::BTreeMap;
+
+use netpipe_base::Result;
+use netpipe_containers::Engine;
+use netpipe_containers::connected::Endpoint;
+use netpipe_context::Context;
+use netpipe_registry::query::Having;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::{NetworkName, NetworkSpec, shown};
+
+/// A warning for each of a container's networks that is not netpipe's. `links` are all its attachments.
+pub(super) fn describe_bypasses(endpoints: &[Endpoint], links: &[AttachmentRecord]) -> Vec<String> {
+    let is_netpipes = |endpoint: &&Endpoint| {
+        let mut own = links.iter().filter_map(|link| link.engine_network.as_ref());
+        own.any(|own| {
+            let name = own.engine_and_name().map(|(_, name)| name);
+            own.container == endpoint.id || name == Some(endpoint.network.as_str())
+        })
+    };
+    let describe = |endpoint: &Endpoint| {
+        format!(
+            "its access lists have no effect on network `{}`, which is not netpipe's; connect it only to tenants' networks",
+            shown(&endpoint.network)
+        )
+    };
+    let foreign = endpoints.iter().filter(|it| !is_netpipes(it));
+    foreign.map(describe).collect()
+}
+
+/// Whether a link is in a network that has default lists.
+pub(super) fn has_default_lists(
+    networks: &BTreeMap<NetworkName, NetworkSpec>,
+    link: &AttachmentRecord,
+) -> bool {
+    let network = link.network.as_ref().and_then(|name| networks.get(name));
+    network.is_some_and(|network| !network.lists().is_empty())
+}
+
+/// The warnings for a link that a command has just given access lists. The caller holds no lock of its target.
+pub fn find_bypasses(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<String>> {
+    let Some(id) = &record.container else {
+        return Ok(Vec::new());
+    };
+    if record.lists().is_empty() || ctx.origin.is_engine() {
+        return Ok(Vec::new());
+    }
+
+    let socket = record.engine.as_ref().map(|it| ctx.engine_socket(it));
+    let container = Engine::connect(socket.as_deref())?.container(id, &ctx.interrupt)?;
+    let endpoints = container.endpoints.iter().map(|it| it.id.as_str());
+    let ids = endpoints.chain([id.as_str()]).filter(|id| !id.is_empty());
+    let links = ctx
+        .registry()?
+        .select(&Vec::from_iter(ids.map(Having::EngineId)))?;
+    Ok(describe_bypasses(&container.endpoints, &links))
+}

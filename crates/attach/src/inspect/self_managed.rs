@@ -1,0 +1,62 @@
+//! Containers that manage their own network namespace, such as VPN clients and routers.
+//!
+//! A container with `NET_ADMIN` may change its interfaces and routes, as on Docker's macvlan. netpipe configures a
+//! link in it once, and then compares and repairs only the host's side. Isolation is all on that side.
+
+use super::drift::Drift;
+use super::{HostSide, drift};
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_context::targets::site::Site;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_resolve::Inside;
+use netpipe_resolve::processes::NetnsProcesses;
+
+/// Whether netpipe has finished configuring the record's link, and must leave the rest to the container.
+pub fn is_self_managed(
+    ctx: &Context,
+    processes: Option<&NetnsProcesses>,
+    record: &AttachmentRecord,
+    inside: &Inside,
+) -> Result<bool> {
+    if ctx.origin.restores_inside()
+        || record.is_unfinished()
+        || !record.is_of(ctx.boot_id()?, inside.cookie)
+    {
+        return Ok(false);
+    }
+
+    let engines_id = record.engine_network.as_ref().map(|it| &it.container);
+    let id = record.container.as_ref().or(engines_id).map(String::as_str);
+    Ok(processes.is_some_and(|it| it.has_net_admin(id)))
+}
+
+/// The same for a target that is open.
+pub fn is_site_self_managed(
+    ctx: &Context,
+    site: &Site<'_>,
+    record: &AttachmentRecord,
+) -> Result<bool> {
+    let processes = site.place.container_processes();
+    is_self_managed(ctx, processes.as_ref(), record, &site.inside)
+}
+
+/// Compares a record with the kernel, and sets [`Inside::is_self_managed`] if that decides the result. The
+/// container's capabilities are read only if something differs.
+pub fn find_drift(
+    ctx: &Context,
+    processes: Option<&NetnsProcesses>,
+    record: &AttachmentRecord,
+    others: &[AttachmentRecord],
+    host: &HostSide,
+    inside: &mut Inside,
+) -> Result<Vec<Drift>> {
+    inside.is_self_managed = false;
+    let found = drift(ctx.boot_id()?, record, others, host, inside);
+    if found.is_empty() || !is_self_managed(ctx, processes, record, inside)? {
+        return Ok(found);
+    }
+
+    inside.is_self_managed = true;
+    Ok(drift(ctx.boot_id()?, record, others, host, inside))
+}
