@@ -29,6 +29,10 @@ pub struct Link {
     pub(super) bridge: IfName,
     pub(super) seat: Option<Seat>,
     pub(super) addresses: Vec<IpNetwork>,
+    gateways: Vec<IpAddr>,
+    has_leases: bool,
+    /// The id of its container, if Podman or a CNI runtime has connected it.
+    pub(super) plugin_id: Option<String>,
     /// Whether the engine keeps the network from the outside.
     pub(super) is_internal: bool,
     /// Its `gw_priority` in Docker.
@@ -86,6 +90,11 @@ impl Link {
             bridge: record.link.clone(),
             seat: Seat::of(record),
             addresses: record.own_addresses(),
+            gateways: record.gateways.clone(),
+            has_leases: !record.leasing.asks.is_empty(),
+            plugin_id: engines
+                .filter(|_| !record.is_dockers())
+                .map(|it| it.container.clone()),
             is_internal: engines.is_some_and(|it| it.internal),
             priority: dns.and_then(|dns| dns.priority).unwrap_or_default(),
             is_dockers: record.is_dockers(),
@@ -116,6 +125,13 @@ impl Link {
             replaces_docker: dns.is_some_and(|dns| !dns.refused),
             ..Self::of(record)
         }
+    }
+
+    /// Whether another machine than this host is its router or DHCP server. `servers` has the host's addresses.
+    pub(super) fn is_in_lan(&self, servers: &[(IfName, IpNetwork)]) -> bool {
+        let is_hosts = |gateway: &IpAddr| servers.iter().any(|(_, own)| own.ip() == *gateway);
+        let has_other_router = !self.gateways.is_empty() && !self.gateways.iter().any(is_hosts);
+        self.tenant.is_none() && (self.has_leases || has_other_router)
     }
 
     fn sandbox(&self) -> Option<Sandbox> {

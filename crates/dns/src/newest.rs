@@ -34,6 +34,14 @@ impl<K: Ord + Clone, V> Newest<K, V> {
         self.entries.get(key).map(|(_, value)| value)
     }
 
+    pub fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    pub fn oldest(&self) -> Option<&K> {
+        self.by_age.values().next()
+    }
+
     pub fn remove(&mut self, key: &K) -> Option<V> {
         let (turn, value) = self.entries.remove(key)?;
         self.by_age.remove(&turn);

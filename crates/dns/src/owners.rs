@@ -1,13 +1,15 @@
 //! The owners that names have had, so that a name does not lead to another project while its container is stopped.
 //! An owner is a Compose project, or else one container by its host and name.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
-use crate::index::Edit;
+use crate::index::{Edit, Index};
 use crate::saved_lines::SavedLines;
 use netpipe_base::locked;
-use netpipe_registry::record::AttachmentRecord;
+use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_spec::TenantName;
 
 /// Stands for the tenant and the network of a container that has not started.
@@ -15,7 +17,30 @@ const UNKNOWN: &str = "*";
 
 /// Lines of the form `TENANT/NAME NETWORK OWNER`. Clones share them.
 #[derive(Default, Clone)]
-pub struct NameOwners(Arc<Mutex<SavedLines>>);
+pub struct NameOwners(Arc<Mutex<OwnerLines>>);
+
+/// How long a project counts as having a container after a claim. The agent repeats its claims every 5 minutes.
+const CLAIM_LASTS: Duration = Duration::from_mins(15);
+
+/// The lines of an owner that has containers are never dropped.
+#[derive(Default)]
+struct OwnerLines {
+    lines: SavedLines,
+    /// The attachments of each owner.
+    attached: Index<String, Owner>,
+    /// When a container of each project was last claimed.
+    claimed: BTreeMap<String, Instant>,
+}
+
+impl OwnerLines {
+    fn trim(&mut self) {
+        self.claimed.retain(|_, at| at.elapsed() < CLAIM_LASTS);
+        self.lines.trim(|line| {
+            let owner = line.trim_end().splitn(3, ' ').nth(2).unwrap_or_default();
+            self.attached.0.contains_key(owner) || self.claimed.contains_key(owner)
+        });
+    }
+}
 
 pub(super) fn owner_of(record: &AttachmentRecord) -> String {
     match record.compose() {
@@ -26,7 +51,16 @@ pub(super) fn owner_of(record: &AttachmentRecord) -> String {
 
 impl NameOwners {
     pub fn read(file: PathBuf) -> Self {
-        Self(Arc::new(SavedLines::read(file).into()))
+        let lines = OwnerLines {
+            lines: SavedLines::read(file),
+            ..OwnerLines::default()
+        };
+        Self(Arc::new(lines.into()))
+    }
+
+    /// Call this before all attachments are noted again.
+    pub fn forget_attachments(&self) {
+        locked(&self.0).attached = Index::default();
     }
 
     /// Notes the names of an attachment. The names of single containers are many, and are only needed after a stop.
@@ -42,18 +76,31 @@ impl NameOwners {
             record.short_id(),
             record.own_name().filter(|_| matches!(edit, Edit::Add)),
         ];
+        let mut known = locked(&self.0);
         for name in record
             .dns_names()
             .iter()
             .filter(|it| !skipped.contains(&Some(it)))
         {
-            locked(&self.0).add(format!("{tenant}/{name} {network} {owner}\n"));
+            known
+                .lines
+                .add(format!("{tenant}/{name} {network} {owner}\n"));
         }
+
+        // While attachments are only added, as at the server's start, some owners are not known yet.
+        if matches!(edit, Edit::Remove) {
+            known.trim();
+        }
+        known.attached.edit(edit, &owner, record.owner.clone());
     }
 
     pub fn note_compose_service(&self, project: &str, service: &str) {
         let name = service.to_ascii_lowercase();
-        locked(&self.0).add(format!("{UNKNOWN}/{name} {UNKNOWN} {project}\n"));
+        let mut known = locked(&self.0);
+        known
+            .lines
+            .add(format!("{UNKNOWN}/{name} {UNKNOWN} {project}\n"));
+        known.claimed.insert(project.to_owned(), Instant::now());
     }
 
     /// The owners that a name has had in a client's network or project.
@@ -64,10 +111,11 @@ impl NameOwners {
         network: &str,
         project: Option<&str>,
     ) -> Vec<String> {
-        let (lines, mut found) = (locked(&self.0), Vec::new());
+        let (known, mut found) = (locked(&self.0), Vec::new());
         for tenant in [tenant.map_or("", TenantName::as_str), UNKNOWN] {
             let start = format!("{tenant}/{name} ");
-            let rests = lines
+            let rests = known
+                .lines
                 .all
                 .keys_from(start.clone())
                 .map_while(|line| line.strip_prefix(&start));

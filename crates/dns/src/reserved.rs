@@ -8,8 +8,13 @@ use crate::wire::below_domain;
 use crate::{Names, View};
 use netpipe_exec::dns::resolver::DOMAIN;
 
-/// `tasks.NAME` is a host's name in these domains, until a service has that name.
-const DOMAINS: &str = "com net org lan local localdomain home corp internal intranet private test";
+/// `tasks.NAME` is a host's name in these domains and in the private ones, until a service has that name.
+const PUBLIC_DOMAINS: &str = "com net org";
+const PRIVATE_DOMAINS: &str = "lan local localdomain home corp internal intranet private test";
+
+fn is_listed(domains: &str, domain: &str) -> bool {
+    domains.split(' ').any(|it| it == domain)
+}
 
 /// The names that the server has answered. Their file has a line `TENANT/NAME` for each.
 pub struct ReservedNames {
@@ -44,13 +49,24 @@ impl ReservedNames {
                 for form in [name].into_iter().chain(full.as_deref()) {
                     self.answered.add(line(names, form));
                 }
+                self.answered.trim(|_| false);
             }
         }
     }
 
     /// Whether a name is reserved for a client. After an empty answer, the client tries its `search` domains.
     pub fn has(&self, view: &View<'_>, name: &str, search: impl Fn() -> Vec<String>) -> bool {
-        let is_reserved = |name: &str| view.names().any(|names| self.is_reserved_in(names, name));
+        // The LAN's own server may know `nas.lan`, although a container `nas` has been in the network `lan`.
+        let is_in_local_domain = |name: &str| {
+            let domain = name.split_once('.').map_or("", |(_, domain)| domain);
+            is_listed(PRIVATE_DOMAINS, domain) || search().iter().any(|it| it == domain)
+        };
+        let is_reserved = |name: &str| {
+            view.names_outside_lans().any(|names| {
+                self.is_reserved_in(names, name)
+                    && (names.tenant().is_some() || !is_in_local_domain(name))
+            })
+        };
         // `db.example.com` may be another machine than the container `db`.
         let is_searched = |(at, _): (usize, _)| {
             is_reserved(&name[..at]) && search().iter().any(|it| *it == name[at + 1..])
@@ -65,7 +81,7 @@ impl ReservedNames {
             .strip_prefix("tasks.")
             .filter(|_| names.tenant().is_some());
         let may_be_service = |service: &str| match service.split_once('.') {
-            None => !DOMAINS.split(' ').any(|it| it == service),
+            None => !is_listed(PUBLIC_DOMAINS, service) && !is_listed(PRIVATE_DOMAINS, service),
             Some((_, network)) => names
                 .networks
                 .keys()

@@ -1,53 +1,134 @@
 //! A bounded set of lines in a file, which survives the server's restart.
 
+use std::fs;
 use std::io::Write as _;
 use std::path::PathBuf;
-use std::{fs, io};
 
 use crate::newest::Newest;
-use netpipe_base::private_file;
+use netpipe_base::file::{self, Durability, FileMode};
+use netpipe_base::{Context as _, Result, private_file};
 
-/// The most lines that are remembered. docs/dns.md states this number.
-const MOST: usize = 10_000;
+/// The number of lines that [`SavedLines::trim`] leaves. docs/dns.md states this number.
+const USUAL: usize = 10_000;
+
+/// The most lines, even if all of them are in use.
+const MOST: usize = 100_000;
+
+/// The most lines that one call of [`SavedLines::trim`] examines, because queries wait meanwhile.
+const AT_ONCE: usize = 1024;
 
 #[derive(Default)]
 pub struct SavedLines {
     /// Each with its line end.
     pub all: Newest<String, ()>,
     file: PathBuf,
+    /// The number of lines in the file.
     written: usize,
+    /// Whether the file could not be read. It is never replaced then, because its lines would be lost.
+    is_unread: bool,
+    /// Whether the file may end in the middle of a line, as after a power cut or on a full disk.
+    is_torn: bool,
 }
 
 impl SavedLines {
     pub fn read(file: PathBuf) -> Self {
-        let (text, mut all) = (
-            fs::read_to_string(&file).unwrap_or_default(),
-            Newest::default(),
-        );
-        for line in text.split_inclusive('\n') {
-            all.insert(line.into(), (), MOST);
+        let read = file::optional(fs::read(&file));
+        if let Err(error) = &read {
+            tracing::warn!(%error, "cannot read `{}`, so earlier names are unknown", file.display());
         }
-        let written = text.lines().count();
-        Self { all, file, written }
+        let mut lines = Self {
+            file,
+            is_unread: read.is_err(),
+            ..Self::default()
+        };
+
+        let bytes = read.ok().flatten().unwrap_or_default();
+        for line in String::from_utf8_lossy(&bytes).split_inclusive('\n') {
+            lines.written += 1;
+            lines.is_torn = !line.ends_with('\n');
+            // An editor may leave the end of the last line out.
+            lines.all.insert(format!("{}\n", line.trim_end()), (), MOST);
+        }
+        lines
     }
 
     /// Makes a line the newest. If the file cannot be written, the line lasts until the server ends.
     pub fn add(&mut self, line: String) {
-        let is_new = self.all.get(&line).is_none();
-        self.all.insert(line.clone(), (), MOST);
-        if is_new {
-            let _ = self.append(line);
+        let new = self.all.get(&line).is_none().then(|| line.clone());
+        self.all.insert(line, (), MOST);
+        if let Some(line) = new {
+            self.is_torn = self.save(&line).is_err();
         }
     }
 
-    fn append(&mut self, mut text: String) -> io::Result<()> {
-        let mut file = private_file().create(true).append(true).open(&self.file)?;
-        self.written += 1;
-        if self.written > 2 * MOST {
-            let newest = Vec::from_iter(self.all.iter().map(|(line, ())| line.as_str()));
-            (text, self.written) = (newest.into_iter().rev().collect(), MOST);
-            file.set_len(0)?;
+    /// Drops the oldest lines beyond the usual number. A line that is in use becomes the newest instead.
+    pub fn trim(&mut self, is_in_use: impl Fn(&str) -> bool) {
+        for _ in 0..AT_ONCE {
+            let oldest = self.all.oldest().filter(|_| self.all.len() > USUAL);
+            let Some(line) = oldest.cloned() else {
+                return;
+            };
+            self.all.remove(&line);
+            if is_in_use(&line) {
+                self.all.insert(line, (), MOST);
+            }
         }
-        file.write_all(text.as_bytes())
+    }
+
+    fn save(&mut self, line: &str) -> Result<()> {
+        self.written += 1;
+        if self.written > 2 * self.all.len().max(USUAL) && !self.is_unread {
+            let newest = Vec::from_iter(self.all.iter().map(|(line, ())| line.as_str()));
+            let text: String = newest.into_iter().rev().collect();
+            self.written = self.all.len();
+            return file::replace(
+                &self.file,
+                text.as_bytes(),
+                FileMode::Private,
+                Durability::Synced,
+            );
+        }
+
+        let text = format!("{}{line}", if self.is_torn { "\n" } else { "" });
+        let opened = private_file().create(true).append(true).open(&self.file);
+        let appended = opened.and_then(|mut file| file.write_all(text.as_bytes()));
+        appended.or_cannot("write", &self.file)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{SavedLines, USUAL};
+
+    fn has(lines: &SavedLines, line: &str) -> bool {
+        lines.all.get(&format!("{line}\n")).is_some()
+    }
+
+    #[test]
+    fn a_line_in_use_outlasts_any_number_of_others_and_a_restart() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("lines");
+        let mut lines = SavedLines::read(path.clone());
+        lines.add("db\n".into());
+        for number in 0..3 * USUAL {
+            lines.add(format!("job{number}\n"));
+            lines.trim(|line| line == "db\n");
+        }
+        assert_eq!(lines.all.len(), USUAL);
+
+        let lines = SavedLines::read(path);
+        assert!(has(&lines, "db") && !has(&lines, "job0"));
+        assert!(lines.written <= 2 * USUAL + 2);
+    }
+
+    #[test]
+    fn damage_costs_only_the_damaged_line() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("lines");
+        std::fs::write(&path, b"db\n\xff\xfe\nweb\nhal").unwrap();
+        SavedLines::read(path.clone()).add("api\n".into());
+
+        let lines = SavedLines::read(path);
+        assert!(["db", "web", "api"].iter().all(|line| has(&lines, line)));
     }
 }

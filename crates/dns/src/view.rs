@@ -187,6 +187,16 @@ impl<'v> View<'v> {
         self.scopes.iter().map(|scope| scope.names)
     }
 
+    /// The same without the names that the client has through somebody else's LAN, which has its own DNS server.
+    pub(super) fn names_outside_lans(&self) -> impl Iterator<Item = &'v Names> {
+        let scopes = self.scopes.iter();
+        let outside = scopes.filter(|it| {
+            !it.link
+                .is_some_and(|link| link.is_in_lan(&it.names.servers))
+        });
+        outside.map(|scope| scope.names)
+    }
+
     pub fn has_tenant(&self) -> bool {
         let mut scopes = self.scopes.iter();
         scopes.any(|scope| scope.names.tenant().is_some())

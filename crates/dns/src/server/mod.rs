@@ -11,6 +11,7 @@ mod learner;
 mod life;
 mod limits;
 mod listen;
+mod moved;
 mod names;
 mod outside;
 mod routers;
@@ -34,8 +35,9 @@ use forward::Forwarder;
 use histories::Histories;
 use learner::Learner;
 use listen::Listeners;
+use moved::AddressFollower;
 use names::{CurrentNames, Known};
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Context as _, Error, Result, locked};
 use netpipe_context::agent::{self, DnsRequest};
 use netpipe_context::{Purpose, Settings};
 use netpipe_exec::dns::docker;
@@ -65,6 +67,7 @@ struct Server {
     routers: std::sync::Mutex<BTreeMap<TenantName, Sandbox>>,
     fallbacks: Fallbacks,
     reserved: std::sync::Mutex<ReservedNames>,
+    addresses: std::sync::Mutex<AddressFollower>,
     identity: Vec<u8>,
     /// Gets the requests that end the process.
     orders: mpsc::Sender<DnsRequest>,
@@ -127,6 +130,7 @@ pub fn run(mut settings: Settings, identity: Vec<u8>, interrupt: &Interrupt) -> 
         routers: std::sync::Mutex::default(),
         fallbacks,
         reserved: ReservedNames::read(state_dir.join("dns-names")).into(),
+        addresses: std::sync::Mutex::default(),
         identity,
         orders,
         is_ending: watch::Sender::new(false),
@@ -232,11 +236,33 @@ impl Server {
             }
         };
         let wanted: Vec<_> = servers.iter().map(|(_, address)| *address).collect();
-        self.names.set_servers(servers);
+        self.names.set_servers(servers.clone());
         self.names.follow_copy().await;
         let mut listeners = listeners.lock().await;
         listeners.set(self, &wanted).await;
+        if locked(&self.addresses).has_changed(&servers) {
+            let server = Arc::clone(self);
+            tokio::task::spawn_blocking(move || server.update_resolv_confs());
+        }
         listeners.is_incomplete()
+    }
+
+    fn update_resolv_confs(&self) {
+        let mut follower = locked(&self.addresses);
+        let (servers, containers, joined) = {
+            let known = self.names.read();
+            let cookies = known.containers.cookies();
+            let containers = Vec::from_iter(cookies.map(|it| (it, known.containers.get(it))));
+            (
+                known.plain.servers.clone(),
+                containers,
+                known.joined.clone(),
+            )
+        };
+        for cookie in follower.follow(&servers, &containers) {
+            // Its other servers are to be hidden again.
+            joined.notify(cookie);
+        }
     }
 
     /// Follows those addresses as they come and go.

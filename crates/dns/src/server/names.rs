@@ -214,6 +214,7 @@ impl Known {
             Self::new(host, boot, JoinedLinks::default(), known.withheld.clone())
         };
         listed.owners = read(shared).owners.clone();
+        listed.owners.forget_attachments();
         listed.names.withheld.drained.clear();
         listed.has_networks = true;
         for prefix in [
