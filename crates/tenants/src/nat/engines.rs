@@ -3,6 +3,7 @@
 //! its name, its ports, the engine's rules and the engine's files.
 
 use std::cell::LazyCell;
+use std::net::IpAddr;
 use std::path::Path;
 
 use crate::rules::{branch, bridge, rule};
@@ -28,7 +29,7 @@ const ONLY_LISTED: &str = "only_listed_bridges";
 #[derive(Debug, Default)]
 pub struct BridgeGuard {
     /// The set then lists the open bridges instead of the closed ones, so a new network is closed from the start.
-    has_docker: bool,
+    has_unguarded_docker: bool,
     pub(super) elements: Vec<Element>,
 }
 
@@ -37,7 +38,7 @@ impl BridgeGuard {
     pub(super) fn of_table(found: &SeenTable) -> Self {
         let own = found.elements.iter().filter(|it| it.set == BRIDGES);
         Self {
-            has_docker: found.chains.contains_key(ONLY_LISTED),
+            has_unguarded_docker: found.chains.contains_key(ONLY_LISTED),
             elements: own.cloned().collect(),
         }
     }
@@ -70,54 +71,109 @@ impl BridgeGuard {
             subnets.retain(|(_, subnet)| subnet.network() != skipped.network());
         }
         let mut open = Vec::from_iter(nat.gateways.iter().map(|(_, link, _)| link.to_string()));
-        let (mut closed, mut has_docker) = (Vec::new(), false);
         let podmans = LazyCell::new(|| Podman::below(Path::new("/")).list_bridges());
+        let (mut closed, mut owners) = (Vec::new(), Vec::new());
         for link in link::bridges(&mut host).or_failed(|| "cannot list the bridges".into())? {
-            let (name, mut is_routed) = (link.name.clone(), false);
-            let (mut is_dockers, mut is_others) = (false, false);
-            for (_, subnet) in subnets.iter().filter(|(index, _)| *index == link.index) {
-                let flow = Flow::routed(&name, subnet.ip(), &name, subnet.ip());
-                let mut of = |table, chain| probe.verdicts(&flow, table, chain);
-                is_dockers |= of("filter", "FORWARD")?.contains(&Verdict::Jump("DOCKER".into()));
-                is_others |= of("filter", "NETAVARK_FORWARD")?.contains(&Verdict::Accept)
-                    || of("filter", OF_CNI)?.contains(&Verdict::Accept)
-                    || of("netavark", "FORWARD")?.contains(&Verdict::Accept);
-                is_routed = true;
-            }
+            let own = subnets.iter().filter(|(index, _)| *index == link.index);
+            let samples = Vec::from_iter(own.map(|(_, subnet)| subnet.ip()));
             // An engine may also use the bridge of the host's LAN, or one of netpipe's.
-            let is_shared = ways_out.contains(&link.index) || open.contains(&name);
-            // Docker writes its rules after it has created the bridge. libvirt's rules need no help.
-            let is_named = is_engines(&name) && !name.starts_with("virbr");
-            is_dockers |= is_named && (name.starts_with("docker") || name.starts_with("br-"));
-            if is_routed
-                && !(is_shared || is_named || is_dockers || is_others || links::is_marked(&link))
-            {
-                is_dockers = has_dockers_port(&mut host, &link)?;
-                is_others = podmans.contains(&name);
+            let is_shared = ways_out.contains(&link.index) || open.contains(&link.name);
+            let mut owner = identify_by_rules(&mut probe, &link.name, &samples)?;
+            owner = owner.or_else(|| identify_by_name(&link.name));
+            if owner.is_none() && !samples.is_empty() && !is_shared && !links::is_marked(&link) {
+                if has_dockers_port(&mut host, &link)? {
+                    owner = Some(BridgeOwner::UnguardedDocker);
+                } else if podmans.contains(&link.name) {
+                    owner = Some(BridgeOwner::OtherEngine);
+                }
             }
-            has_docker |= is_dockers;
-            if is_shared || is_routed && !(is_dockers || is_others || is_named) {
-                open.push(name);
-            } else if is_others && !name.starts_with("podman") {
-                closed.push(name);
+
+            owners.extend(owner);
+            match owner {
+                _ if is_shared => open.push(link.name),
+                None if samples.is_empty() => {}
+                None | Some(BridgeOwner::GuardedDocker) => open.push(link.name),
+                // The table's rules close these by their names.
+                Some(_)
+                    if ["docker", "podman"]
+                        .iter()
+                        .any(|it| link.name.starts_with(it)) => {}
+                Some(_) => closed.push(link.name),
             }
         }
-        let listed = if has_docker { open } else { closed };
+        // Docker writes its rules after it has created a bridge, so one guarded bridge speaks for the next ones.
+        let has_unguarded_docker = owners.contains(&BridgeOwner::UnguardedDocker)
+            && !owners.contains(&BridgeOwner::GuardedDocker);
+        let listed = if has_unguarded_docker { open } else { closed };
         let element = |name| Element::new(BRIDGES, &[Value::Link(name)], &[]);
         Ok(Self {
-            has_docker,
+            has_unguarded_docker,
             elements: listed.into_iter().map(element).collect(),
         })
     }
 
     pub(super) fn chain(&self) -> NftChain {
         let (set, key) = (BRIDGES.into(), vec![Field::Link(Destination)]);
-        let (name, is_closed) = match self.has_docker {
+        let (name, is_closed) = match self.has_unguarded_docker {
             true => (ONLY_LISTED, Term::NotIn(set, key)),
             false => ("no_listed_bridges", Term::In(set, key)),
         };
         let rule = rule!("an engine's network" => bridge(Destination), is_closed, Drop);
         branch(name, vec![rule])
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum BridgeOwner {
+    /// Docker 28 or later, whose own rules drop what the network's mode does not allow.
+    GuardedDocker,
+    /// An older Docker, or one whose rules are missing or unknown.
+    UnguardedDocker,
+    OtherEngine,
+}
+
+/// `samples` are addresses on the bridge.
+fn identify_by_rules(
+    probe: &mut Probe,
+    bridge: &str,
+    samples: &[IpAddr],
+) -> Result<Option<BridgeOwner>> {
+    let (to_docker, of_nftables) = (
+        Verdict::Jump("DOCKER".into()),
+        format!("filter-forward-in__{bridge}"),
+    );
+    let mut found = Vec::new();
+    for ip in samples {
+        let flow = Flow::routed(bridge, *ip, bridge, *ip);
+        let mut of = |table, chain| probe.verdicts(&flow, table, chain);
+        if of("filter", "FORWARD")?.contains(&to_docker) {
+            found.push(BridgeOwner::UnguardedDocker);
+        } else if of("filter", "DOCKER-BRIDGE")?.contains(&to_docker)
+            || !of("docker-bridges", &of_nftables)?.is_empty()
+        {
+            found.push(BridgeOwner::GuardedDocker);
+        } else if of("filter", "NETAVARK_FORWARD")?.contains(&Verdict::Accept)
+            || of("filter", OF_CNI)?.contains(&Verdict::Accept)
+            || of("netavark", "FORWARD")?.contains(&Verdict::Accept)
+        {
+            found.push(BridgeOwner::OtherEngine);
+        } else if found.contains(&BridgeOwner::GuardedDocker) && ip.is_ipv6() {
+            // Docker's `"ip6tables": false` leaves one family without rules.
+            found.push(BridgeOwner::UnguardedDocker);
+        }
+    }
+    let is_open = |owner: &&BridgeOwner| **owner != BridgeOwner::GuardedDocker;
+    Ok(found.iter().find(is_open).or(found.first()).copied())
+}
+
+/// libvirt's rules need no help.
+fn identify_by_name(bridge: &str) -> Option<BridgeOwner> {
+    if !is_engines(bridge) || bridge.starts_with("virbr") {
+        None
+    } else if bridge.starts_with("docker") || bridge.starts_with("br-") {
+        Some(BridgeOwner::UnguardedDocker)
+    } else {
+        Some(BridgeOwner::OtherEngine)
     }
 }
 
