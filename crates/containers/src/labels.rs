@@ -9,7 +9,7 @@ use crate::created::is_id;
 use netpipe_base::{Error, Result};
 use netpipe_spec::labels::{
     COMPOSE_HASH, COMPOSE_HOOK, COMPOSE_ONE_OFF, PUBLISH, SERVICE, compose_names, depends_on_image,
-    is_backend, is_list, is_netpipes, is_one_off, set_aside,
+    is_backend, is_list, is_netpipes, is_one_off, is_set_aside, set_aside,
 };
 use netpipe_spec::{ContainerLabels, ServicesAndPorts};
 
@@ -100,6 +100,10 @@ impl EngineLabels {
     /// Makes a hook a one-off job of its service, as `docker compose run` does. Both sets of labels must be free of
     /// their images' labels. Nothing changes if `service` is not the container of the same Compose service.
     pub fn inherit_from_service(&mut self, service: &Self) {
+        // A hook has no lists of its own, so this is a container of `docker run --volumes-from`.
+        if self.keys().any(|name| is_list(name) && !is_set_aside(name)) {
+            return;
+        }
         if !service.contains_key(COMPOSE_HASH) || compose_names(service) != compose_names(self) {
             return;
         }
@@ -153,6 +157,11 @@ mod tests {
         let mut hook = labels(HOOK);
         hook.inherit_from_service(&labels(&service.replace("=app", "=db")));
         assert_eq!(hook, labels(HOOK));
+
+        let listed = labels(&format!("{HOOK} netpipe.out=53"));
+        let mut job = listed.clone();
+        job.inherit_from_service(&labels(&service));
+        assert_eq!(job, listed);
 
         hook.inherit_from_service(&labels(&service));
         let parsed = hook.parse();

@@ -139,7 +139,11 @@ impl Engine {
         let mut labels = container.labels.clone();
         self.remove_image_labels(&mut labels, stop)?;
         if let Some(id) = labels.find_hooked_container(&container.volumes_from)? {
-            let mut service = self.container(id, stop)?.labels;
+            let mut service = match self.container(id, stop) {
+                // A container that was started with `--volumes-from` may outlive that container.
+                Err(error) if error.kind() == Kind::NotFound => return Ok(labels),
+                found => found?.labels,
+            };
             self.remove_image_labels(&mut service, stop)?;
             labels.inherit_from_service(&service);
         }
