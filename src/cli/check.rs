@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::Run;
 use super::view::AttachmentView;
-use netpipe_attach::access;
+use netpipe_attach::{access, check};
 use netpipe_base::{Error, Result};
 use netpipe_console::output::{Output, Tone};
 use netpipe_context::{Context, Origin, Purpose};
@@ -102,6 +102,7 @@ impl Run for Check {
         let rows: Vec<Value> = found.iter().map(|one| self.json(ctx, one)).collect();
         out.json(&rows);
         found.iter().for_each(|one| print(one, out));
+        self.warn_of_self_managed(ctx, &found, out);
         if !self.host {
             let unknown = access::unknown_clients(ctx, target.as_ref());
             unknown.iter().flatten().for_each(|one| out.warn(&one.text));
@@ -183,6 +184,26 @@ fn looked_at(found: &[Compared]) -> String {
 }
 
 impl Check {
+    fn warn_of_self_managed(&self, ctx: &Context, found: &[Compared], out: &Output) {
+        let is_due =
+            |one: &&Compared| one.diff.remedy == Some(Remedy::Repair) && !one.diff.restarted;
+        let records = found
+            .iter()
+            .filter(is_due)
+            .filter_map(|one| one.object.attachment());
+        let records = records.filter(|record| check::has_net_admin(ctx, record));
+        for target in BTreeSet::from_iter(records.map(|record| record.owner.target.to_string())) {
+            let advice = if self.repair {
+                "if the repair has undone its VPN or its routes, restart it"
+            } else {
+                "--repair would undo that, even a VPN's default route, and --host leaves it alone"
+            };
+            out.warn(&format!(
+                "`{target}` has NET_ADMIN, and may have changed its network itself; {advice}"
+            ));
+        }
+    }
+
     fn json(&self, ctx: &Context, one: &Compared) -> Value {
         let fields = match one.object.attachment() {
             Some(record) => json!(AttachmentView::from(record)),

@@ -10,6 +10,7 @@ mod follower;
 mod health;
 mod inbox;
 pub mod metrics;
+mod name_claims;
 mod probes;
 #[cfg(feature = "cluster")]
 pub mod proxy;
@@ -142,7 +143,7 @@ fn follow_engines(work: &Arc<Work>) -> Result<()> {
             reporter,
             move |socket, event| {
                 follower.hear(socket, event);
-                dns::claim_compose_names(&state_dir, socket, event);
+                name_claims::claim_compose_names(&state_dir, socket, event);
             },
         );
     }

@@ -253,6 +253,16 @@ pub fn show(ctx: &Context, target: &Target, ifname: Option<&IfName>) -> Result<V
     records.into_iter().map(checked).collect()
 }
 
+/// Whether a record's target is a running container with `NET_ADMIN`.
+pub fn has_net_admin(ctx: &Context, record: &AttachmentRecord) -> bool {
+    let Ok(TargetState::Here(place)) = target_state::of(ctx, record) else {
+        return false;
+    };
+    place
+        .container_processes()
+        .is_some_and(|it| it.has_net_admin())
+}
+
 /// The records to check: all of this host's, or one target's.
 pub fn records(ctx: &Context, target: Option<&Target>) -> Result<AttachmentList> {
     let found = match target {

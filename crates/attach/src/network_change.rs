@@ -10,6 +10,7 @@ use ipnetwork::IpNetwork;
 use crate::attach::member::admit_subnets;
 use crate::change::update::edit_attachment;
 use crate::inherited::{self, AddressChoice, describe_update, plan_update};
+use crate::inspect::self_managed::is_self_managed;
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::Context;
 use netpipe_context::targets::target_state::{self, TargetState};
@@ -204,6 +205,9 @@ fn refuse_route_conflicts(
     };
 
     let (inside, _) = Inside::read(&place.netns, |_| Vec::new())?;
+    if is_self_managed(ctx, place.container_processes().as_ref(), member, &inside)? {
+        return Ok(());
+    }
     let check = |address| inside.check_free(address, &member.owner.ifname, member.same_subnet);
     // A later interface may share the subnet on purpose.
     grown.retain(|new| find_old(*new).is_none_or(|old| check(*old).is_ok()));

@@ -174,11 +174,9 @@ pub fn steps(wanted: &Wanted<'_>, inside: &Inside) -> Result<Vec<Step>> {
         Step::AddRoute(DevRoute { dev: dev(), route })
     };
     steps.extend(on_link.into_iter().map(add));
-    let own_link = inside.link(wanted.dev).map(|link| link.index);
-    let is_on_other_link = |route: &Route| Some(route.link) != own_link;
     for default in wanted.defaults {
         let route = default.route(wanted.metric)?;
-        if inside.is_self_managed && find_rivals(&route, wanted, inside).any(is_on_other_link) {
+        if inside.is_self_managed && would_bypass(&route, wanted, inside) {
             continue;
         }
         let rivals = replaced(&route, wanted, inside)?;
@@ -266,13 +264,18 @@ fn ignore_ra(wanted: &Wanted<'_>, inside: &Inside, link_is_there: bool) -> Optio
     Some(Step::set(Side::Target, Sysctl::new(key, "0"), before))
 }
 
+/// Whether a default route could take traffic from one on another link, which may be a container's VPN.
+fn would_bypass(route: &Route, wanted: &Wanted<'_>, inside: &Inside) -> bool {
+    let own_link = inside.link(wanted.dev).map(|link| link.index);
+    inside.routes.iter().any(|other| {
+        let ranks_first = wanted.beside && other.metric < route.metric;
+        other.destination == route.destination && Some(other.link) != own_link && !ranks_first
+    })
+}
+
 /// The default routes that would win over `route`, or have its very metric.
-fn find_rivals<'a>(
-    route: &'a Route,
-    wanted: &'a Wanted<'_>,
-    inside: &'a Inside,
-) -> impl Iterator<Item = &'a Route> {
-    inside.routes.iter().filter(|other| {
+fn replaced(route: &Route, wanted: &Wanted<'_>, inside: &Inside) -> Result<Vec<DevRoute>> {
+    let rivals = inside.routes.iter().filter(|other| {
         other.is_default()
             && other.destination.is_ipv4() == route.destination.is_ipv4()
             && if wanted.beside {
@@ -280,12 +283,8 @@ fn find_rivals<'a>(
             } else {
                 other.metric <= route.metric
             }
-    })
-}
-
-/// The rivals of `route`, in a form that can be restored.
-fn replaced(route: &Route, wanted: &Wanted<'_>, inside: &Inside) -> Result<Vec<DevRoute>> {
-    find_rivals(route, wanted, inside)
+    });
+    rivals
         .map(|rival| {
             let dev = inside
                 .name_of(rival.link)

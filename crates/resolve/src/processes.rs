@@ -1,7 +1,9 @@
 //! Finds out whether the programs of a container may configure its network namespace.
 
-use std::path::{Path, PathBuf};
+use std::fs;
+use std::path::PathBuf;
 
+use netpipe_containers::starting;
 use netpipe_sys::capability::{self, Capability};
 use netpipe_sys::netns;
 
@@ -16,33 +18,45 @@ pub struct NetnsProcesses {
 impl NetnsProcesses {
     /// Whether the container has `NET_ADMIN`, or another container that shares its namespace has, such as a VPN
     /// sidecar. This may read all of /proc.
-    ///
-    /// Only a container's own processes count. An administrator's `nsenter` has every capability.
-    pub fn has_net_admin(&self, container_id: Option<&str>) -> bool {
-        let may_configure = |pid: u32| capability::is_in_bounding_set(pid, Capability::NetAdmin);
-        if self.main_pid.is_some_and(may_configure) {
-            return true;
-        }
+    pub fn has_net_admin(&self) -> bool {
+        self.main_pid.is_some_and(may_configure)
+            || list_processes().any(|pid| self.contains(pid) && self.was_granted_net_admin(pid))
+    }
 
-        let container_id = container_id.filter(|_| self.main_pid.is_none());
-        list_processes().any(|(pid, directory)| {
-            netns::inode(&directory.join("ns/net")) == Some(self.netns_inode)
-                && may_configure(pid)
-                && is_container_process(&directory, container_id)
-        })
+    fn contains(&self, pid: u32) -> bool {
+        netns::inode(&locate(pid, "ns/net")) == Some(self.netns_inode)
+    }
+
+    /// Whether a runtime has started this process with `NET_ADMIN`. Other processes do not count: an administrator's
+    /// `nsenter` has every capability, and so has a sandbox in its own user namespace.
+    fn was_granted_net_admin(&self, pid: u32) -> bool {
+        let status = fs::read_to_string(locate(pid, "status")).unwrap_or_default();
+        let Some(parent) = parse_parent(&status).filter(|parent| !self.contains(*parent)) else {
+            return false;
+        };
+        // An entrypoint may drop the capability after it has set up a VPN, so the bundle is asked too. containerd's shim
+        // and conmon work in it.
+        is_init_of_container(&status) && may_configure(pid)
+            || starting::grants_capability(&locate(parent, "cwd"), Capability::NetAdmin.name())
     }
 }
 
-fn list_processes() -> impl Iterator<Item = (u32, PathBuf)> {
-    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())))
+fn locate(pid: u32, name: &str) -> PathBuf {
+    format!("/proc/{pid}/{name}").into()
 }
 
-/// A container with `--pid host` has no process 1 of its own, so its cgroup identifies its processes.
-fn is_container_process(directory: &Path, container_id: Option<&str>) -> bool {
-    let read = |name| std::fs::read_to_string(directory.join(name)).unwrap_or_default();
-    is_init_of_container(&read("status"))
-        || container_id.is_some_and(|id| read("cgroup").contains(id))
+fn may_configure(pid: u32) -> bool {
+    capability::is_in_bounding_set(pid, Capability::NetAdmin)
+}
+
+fn list_processes() -> impl Iterator<Item = u32> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+}
+
+fn parse_parent(status: &str) -> Option<u32> {
+    let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"))?;
+    parent.trim().parse().ok()
 }
 
 /// Whether /proc/PID/status describes process 1 of a nested PID namespace.

@@ -73,6 +73,7 @@ impl HeldNote {
 
     /// Deletes the flows after a failure, which may have come between a change and its own cleanup.
     pub(crate) fn clean_up(&self, ctx: &Context) -> Result<()> {
+        // A note that stayed after this fails too would make every later change fail.
         run_cleanups(ctx, &self.cleanups)
     }
 }

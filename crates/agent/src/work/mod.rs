@@ -216,7 +216,7 @@ impl Work {
             self.inbox.add(key, Duration::ZERO);
         }
         for socket in self.engines.iter().filter(|it| !awake::is_asleep(it)) {
-            crate::dns::claim_stopped_services(state_dir, socket);
+            crate::name_claims::claim_stopped_services(state_dir, socket);
         }
         self.inbox.add(Key::Ports, Duration::ZERO);
         self.inbox.add(Key::UnusedPorts, GRACE);

@@ -8,16 +8,53 @@ use crate::change::remove;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::targets::target_state::Presence;
-use netpipe_registry::record::AttachmentRecord;
+use netpipe_registry::record::{AttachmentRecord, State};
 use netpipe_resolve::Place;
 use netpipe_spec::Attachment;
 
-/// Returns the target's remaining records. A link that is exactly as requested stays, and so keeps its leases.
-pub(super) fn remove_inherited_links(
+/// Runs `work` with the target's remaining records, and restores the removed links if it fails.
+pub(super) fn without_inherited_links<T>(
     ctx: &Context,
     place: &Place,
     request: &Attachment,
     records: Vec<AttachmentRecord>,
+    work: impl FnOnce(&[AttachmentRecord]) -> Result<T>,
+) -> Result<T> {
+    let mut removed = Vec::new();
+    let remaining = remove_inherited_links(ctx, place, request, records, &mut removed);
+    remaining
+        .and_then(|records| work(&records))
+        .map_err(|mut error| {
+            for record in &removed {
+                if let Err(why) = restore_link(&ctx.uninterruptible(), place, record) {
+                    let ifname = &record.owner.ifname;
+                    error = error.hint(format!(
+                        "`{ifname}` of the earlier container is removed: {why}"
+                    ));
+                }
+            }
+            error
+        })
+}
+
+fn restore_link(ctx: &Context, place: &Place, record: &AttachmentRecord) -> Result<()> {
+    let pending = AttachmentRecord {
+        state: State::Pending,
+        restoring: true,
+        ..record.clone()
+    };
+    let addresses = Vec::from_iter(record.all_addresses().map(|address| address.ip()));
+    ctx.registry()?.reserve(&pending, None, &addresses)??;
+    super::put_back(ctx, place, record)
+}
+
+/// Returns the target's remaining records. A link that is exactly as requested stays, and so keeps its leases.
+fn remove_inherited_links(
+    ctx: &Context,
+    place: &Place,
+    request: &Attachment,
+    records: Vec<AttachmentRecord>,
+    removed: &mut Vec<AttachmentRecord>,
 ) -> Result<Vec<AttachmentRecord>> {
     let Some(container) = place
         .container
@@ -32,7 +69,6 @@ pub(super) fn remove_inherited_links(
     });
     let unchanged = unchanged.map(|(record, _)| &record.owner);
 
-    let mut has_removed = false;
     for record in &records {
         let is_inherited = record
             .pipework_for
@@ -40,10 +76,10 @@ pub(super) fn remove_inherited_links(
             .is_some_and(|id| id != container);
         if is_inherited && Some(&record.owner) != unchanged {
             remove::record(ctx, Presence::Here(place), record)?;
-            has_removed = true;
+            removed.push(record.clone());
         }
     }
-    if !has_removed {
+    if removed.is_empty() {
         return Ok(records);
     }
 

@@ -32,10 +32,12 @@ use ipnetwork::IpNetwork;
 
 use crate::change::transaction::{self, Reservation};
 use crate::change::{recover, remove, repair};
+use crate::inspect::self_managed::has_own_default_route;
 use crate::link::veth;
 use crate::services::{backend, offer};
 use crate::{access, dhcp};
 use compare::{Difference, conflict, counterpart};
+use earlier_script::without_inherited_links;
 use extend::extension;
 use group::{New, ReplacedRecord};
 use netpipe_base::{Error, Kind, Result};
@@ -234,13 +236,17 @@ fn in_target<T>(
             let (place, far, _locks) = veth::locked(ctx, request, wait)?;
             let request = &veth::canonical(request, far.as_ref());
             let records = recover::target(ctx, &place)?;
-            let records = earlier_script::remove_inherited_links(ctx, &place, request, records)?;
             let link = &request.link.name;
             let revived = bridge_upkeep::revive(ctx, link)?;
             netpipe_tenants::converge(ctx, Scope::ForRequest(request))?;
             recover::free_ports(ctx, &place.target, request)?;
-            let site = open(ctx, &place, far, &[request], &records);
-            let done = site.and_then(|site| work(site, request, &records));
+            let done = without_inherited_links(ctx, &place, request, records, |records| {
+                work(
+                    open(ctx, &place, far, &[request], records)?,
+                    request,
+                    records,
+                )
+            });
             done.map_err(|error| mended(error, revived, &format!("the bridge `{link}`")))
         },
     )
@@ -468,6 +474,7 @@ fn replace(
             false => error,
         },
     )?;
+    let keeps_own_default = has_own_default_route(ctx, &site, record)?;
     let place = site.place;
     let far = site.far.map(|far| far.place);
     // The old attachment's far end may be in a third target.
@@ -483,6 +490,7 @@ fn replace(
         let mut others = ctx.registry()?.of_target(&place.target)?;
         others.retain(|other| other.owner != record.owner);
         let mut again = open(ctx, place, far, &[request], &others)?;
+        again.inside.is_self_managed = keeps_own_default;
         let replaced = ReplacedRecord {
             before: record,
             leaving: &leaving,

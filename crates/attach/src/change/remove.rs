@@ -203,7 +203,13 @@ pub fn give_back(
     // Podman disconnects a container at each stop, and the container expects its address back.
     let network = ctx.origin.network().map(|it| &it.name);
     let may_return = matches!(network, Some(EngineNetworkName::Podman(_)));
-    if steps.is_empty() || record.restoring || may_return {
+    // A script that calls `pipework` for a recreated container asks for its other leases again.
+    let is_inherited = record
+        .pipework_for
+        .as_ref()
+        .zip(record.container.as_ref())
+        .is_some_and(|(first, now)| first != now);
+    if steps.is_empty() || record.restoring || may_return || is_inherited {
         return Leftover::new();
     }
     let work = || {

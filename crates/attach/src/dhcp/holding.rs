@@ -6,7 +6,7 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use super::{change, drop_leases, kind_of, release_at, set_held};
-use crate::inspect::{find_own_link, self_managed};
+use crate::inspect::find_own_link;
 use netpipe_base::{Context as _, Error, Kind, Result, now};
 use netpipe_context::records::membership::{File, Membership};
 use netpipe_context::targets::site::Site;
@@ -255,8 +255,6 @@ impl Holding {
                 return Ok(Some(End::Detached));
             }
             let mut site = Site::open(ctx, &self.place, |_| Vec::new())?;
-            site.inside.is_self_managed =
-                self_managed::is_site_self_managed(ctx, &site, &self.record)?;
             let before: Vec<_> = self.record.leasing.addresses().copied().collect();
             self.record = change(ctx, &mut site, &self.record, &[], Some(given.clone()))?;
             let is_same = self.record.leasing.addresses().eq(&before);

@@ -10,6 +10,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
+use crate::inspect::self_managed::is_site_self_managed;
 use crate::link::{displaced, nic_side};
 use judge::{Bench, judge};
 use netpipe_base::{Error, Result, now};
@@ -83,8 +84,10 @@ impl Change {
             new: &new,
             inside,
         };
-        let is_lifetime_only =
-            inside.is_self_managed && !record.is_unfinished() && is_renewal(&old, &new);
+        let is_lifetime_only = inside.is_self_managed
+            && !record.is_unfinished()
+            && is_renewal(&old, &new)
+            && !has_new_router(record, &old, &new, inside);
         let mut steps = match is_lifetime_only {
             true => change.extend_lifetimes(now()),
             false => change.steps(now())?,
@@ -136,6 +139,22 @@ impl Change {
             addresses: new,
         })
     }
+}
+
+/// Whether the server names another router, while the link still has its default route through the old one.
+fn has_new_router(
+    record: &AttachmentRecord,
+    old: &[Lease],
+    new: &[Lease],
+    inside: &Inside,
+) -> bool {
+    let [before, now] = [old, new].map(|all| all.iter().find_map(|lease| lease.default_via));
+    let link = inside.link(&record.owner.ifname).map(|link| link.index);
+    let mut defaults = inside
+        .routes
+        .iter()
+        .filter(|it| it.is_default() && Some(it.link) == link);
+    before != now && defaults.any(|route| route.gateway == before)
 }
 
 /// Whether `new` extends leases that are still valid.
@@ -230,6 +249,7 @@ pub fn change(
     questions: &[Step],
     given: Option<Given>,
 ) -> Result<AttachmentRecord> {
+    site.inside.is_self_managed = is_site_self_managed(ctx, site, record)?;
     let registry = ctx.registry()?;
     let target = Some((&site.place.netns, &mut site.target));
     let mut executor = Executor::new(&mut site.host, target, &ctx.interrupt);

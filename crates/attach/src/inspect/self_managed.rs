@@ -4,10 +4,11 @@
 //! link in it once, and then compares and repairs only the host's side. Isolation is all on that side.
 
 use super::drift::Drift;
-use super::{HostSide, drift};
+use super::{HostSide, drift, find_own_link};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::targets::site::Site;
+use netpipe_plan::update::list_default_routes;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::Inside;
 use netpipe_resolve::processes::NetnsProcesses;
@@ -25,10 +26,7 @@ pub fn is_self_managed(
     {
         return Ok(false);
     }
-
-    let engines_id = record.engine_network.as_ref().map(|it| &it.container);
-    let id = record.container.as_ref().or(engines_id).map(String::as_str);
-    Ok(processes.is_some_and(|it| it.has_net_admin(id)))
+    Ok(processes.is_some_and(NetnsProcesses::has_net_admin))
 }
 
 /// The same for a target that is open.
@@ -39,6 +37,21 @@ pub fn is_site_self_managed(
 ) -> Result<bool> {
     let processes = site.place.container_processes();
     is_self_managed(ctx, processes.as_ref(), record, &site.inside)
+}
+
+/// Whether such a container has a default route on another link, although netpipe gave it one on the record's.
+pub fn has_own_default_route(
+    ctx: &Context,
+    site: &Site<'_>,
+    record: &AttachmentRecord,
+) -> Result<bool> {
+    let leases = &record.leasing.leases;
+    let was_given_one =
+        !list_default_routes(record).is_empty() || leases.iter().any(|it| it.default_via.is_some());
+    let own_link = find_own_link(record, &site.inside).map(|link| link.index);
+    let mut routes = site.inside.routes.iter();
+    let has_other = routes.any(|route| route.is_default() && Some(route.link) != own_link);
+    Ok(was_given_one && has_other && is_site_self_managed(ctx, site, record)?)
 }
 
 /// Compares a record with the kernel, and sets [`Inside::is_self_managed`] if that decides the result. The

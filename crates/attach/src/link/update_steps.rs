@@ -102,12 +102,14 @@ pub fn plan_update(
         plan.steps.extend(inside.steps);
         plan.heirs = inside.heirs;
     } else if changes_inside(before, after) {
-        // If the container has replaced its default route, a new gateway must not lead its traffic past its VPN.
-        let is_present = |route| site.inside.has_route(&before.owner.ifname, route);
-        site.inside.is_self_managed = !update::list_default_routes(before).iter().all(is_present);
-
         let is_requested = matches!(ctx.origin, Origin::Typed(_) | Origin::Topology(_));
-        match plan_inside(ctx, before, after, &site.inside) {
+        let mut planned = plan_inside(ctx, before, after, &site.inside);
+        if let Ok(inside) = &mut planned {
+            inside
+                .steps
+                .retain(|step| !bypasses_vpn(step, before, &site.inside, is_requested));
+        }
+        match planned {
             Ok(inside) if is_requested => {
                 (plan.steps, plan.heirs) = ([plan.steps, inside.steps].concat(), inside.heirs);
             }
@@ -120,6 +122,38 @@ pub fn plan_update(
     let host_routes = nic_side::routes_to(&mut site.host, after, &after.addresses)?;
     plan.steps.extend(host_routes);
     Ok(plan)
+}
+
+/// Whether a step could lead the traffic of a container with `NET_ADMIN` past its VPN. Only a request for this very
+/// container may replace a default route, and only to give the link its first one.
+fn bypasses_vpn(
+    step: &Step,
+    before: &AttachmentRecord,
+    inside: &Inside,
+    is_requested: bool,
+) -> bool {
+    let dev = &before.owner.ifname;
+    let given = update::list_default_routes(before);
+    if given.is_empty() && is_requested {
+        return false;
+    }
+
+    let own_link = inside.link(dev).map(|link| link.index);
+    match step {
+        Step::DelRoute(old) => old.route.is_default() && old.dev != *dev,
+        Step::AddRoute(new) if new.route.is_default() => {
+            let is_successor = given
+                .iter()
+                .any(|old| old.destination == new.route.destination);
+            let has_other_default = inside
+                .routes
+                .iter()
+                .any(|it| it.is_default() && Some(it.link) != own_link);
+            let has_removed_one = !given.iter().all(|old| inside.has_route(dev, old));
+            has_removed_one || has_other_default && !is_successor && before.metric.is_none()
+        }
+        _ => false,
+    }
 }
 
 /// Whether two records differ in anything that netpipe sets inside the target.

@@ -69,6 +69,19 @@ struct Bundle {
     root: Root,
     annotations: BTreeMap<String, String>,
     linux: Linux,
+    process: Process,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Process {
+    capabilities: Capabilities,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Capabilities {
+    bounding: Option<Vec<String>>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -309,6 +322,16 @@ pub fn has_own_labels(bundle: &Path, id: &str) -> bool {
         bundle.annotations.keys().any(|name| is_netpipes(name))
             || directory.is_some_and(|directory| docker::has_netpipe_label(&directory))
     })
+}
+
+/// Whether a directory is the bundle of a container that starts with this capability, such as `CAP_NET_ADMIN`.
+pub fn grants_capability(bundle: &Path, capability: &str) -> bool {
+    let file = bundle.join("config.json");
+    let bundle = file.is_file().then(|| read_json::<Bundle>(&file).ok());
+    let granted = bundle
+        .flatten()
+        .and_then(|it| it.process.capabilities.bounding);
+    granted.is_some_and(|all| all.iter().any(|it| it == capability))
 }
 
 /// The hint for a hook that was called by hand.

@@ -93,14 +93,20 @@ fn differences(ctx: &Context, scope: Scope<'_>, known: &[Finding]) -> Result<Vec
                 one.kind,
                 Code::LinkDiffers.or_if(is_unused, Code::LinkUnused),
             );
-            kinds.entry(key).or_default().push((label, diff));
+            // A repair of the whole host would also undo the routes of unrelated VPN containers.
+            let fix = match (&diff.remedy, target) {
+                (Some(Remedy::Repair), Some(target)) => {
+                    Some(format!("`netpipe check {target} --repair` restores it"))
+                }
+                (remedy, _) => remedy.as_ref().and_then(Remedy::hint),
+            };
+            kinds.entry(key).or_default().push((label, diff, fix));
         }
     }
     let all = kinds.into_iter().map(|((_, code), all)| {
-        let ((label, diff), more) = (&all[0], all.len() - 1);
+        let ((label, diff, fix), more) = (&all[0], all.len() - 1);
         let more = (more > 0).then(|| format!(" (and {more} more: see `netpipe check`)"));
         let detail = format!("{label}: {}{}", diff.lines[0], more.unwrap_or_default());
-        let fix = diff.remedy.as_ref().and_then(Remedy::hint);
         let fix = fix.as_deref().unwrap_or("netpipe check");
         code.about(label, detail).fix(fix)
     });
