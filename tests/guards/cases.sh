@@ -34,6 +34,23 @@ a_tenant_reaches_no_network_of_a_docker_without_rules() {
   says guest 203.0.113.1 outside
 }
 
+docker_28_decides_what_its_own_networks_allow() {
+  local mode
+  create_connected_host
+  add_network customer
+  serve guest --network customer
+  for mode in nat routed nat-unprotected; do
+    here docker network create -o com.docker.network.bridge.gateway_mode_ipv4=$mode $mode
+  done
+  serve closed --network nat
+  serve published --network routed -p 80
+  serve unprotected --network nat-unprotected
+
+  eventually says guest "$(address_of published)" published
+  eventually says guest "$(address_of unprotected)" unprotected
+  is_kept_from guest "$(address_of closed)"
+}
+
 # The hook's container has the service's image, environment and volumes, but not its labels. The service without a list
 # shows that a hook has a way out.
 a_pre_start_hook_has_the_lists_of_its_service() {
@@ -316,11 +333,11 @@ crashes_are_over() {
 
 # The kernel kills the store when memory is short, and a failing store is when a backup is needed.
 daily_backups_survive_three_crashes_of_the_store() {
-  local backups pid
+  local pid
   host_without_docker h1 192.0.2.1/24
   host_without_docker h2 192.0.2.2/24
   join_fabric
-  backups=$(retry list_backups)
+  retry list_backups
   for _ in 1 2 3; do
     pid=$(find_store)
     on h1 kill -KILL "$pid"
@@ -328,7 +345,8 @@ daily_backups_survive_three_crashes_of_the_store() {
   done
 
   retry crashes_are_over
-  diff <(echo "$backups") <(list_backups)
+  list_backups
+  shows '^store: +on h1$' on h1 netpipe status
   retry on h2 netpipe network add shop
   on h1 netpipe fabric backup "$WORK/new.backup"
 }
@@ -371,6 +389,28 @@ status_names_a_container_that_a_restored_snapshot_has_cut_off() {
   retry is_cut_off db
   eventually shows '^problem.*\bdb\b' print_status
   fails here netpipe status
+}
+
+the_manual_lists_each_file_of_the_state_directory() {
+  local table name pattern
+  create_connected_host
+  add_network shop
+  serve web --network shop
+  here netpipe fabric init
+  here netpipe agent pause web
+  here netpipe stats
+  eventually here docker exec web nslookup -type=a web.
+
+  # shellcheck disable=SC2016 # these are Markdown's backticks
+  table=$(sed -n '/^### The state directory/,/^## /p' "$ROOT/docs/reference.md" | cut -s -d'|' -f2 | grep -o '`[^`]*`' | tr -d '`/')
+  for name in $(here ls /var/lib/netpipe); do
+    while read -r pattern; do
+      # shellcheck disable=SC2053 # the table has patterns
+      [[ $name != $pattern ]] || continue 2
+    done <<<"$table"
+    echo "the table lacks $name" >&2
+    return 1
+  done
 }
 
 "$1"

@@ -169,32 +169,6 @@ containers_of_cni_own_their_inside() {
   owners_keep_their_inside
 }
 
-install_podman() {
-  mkdir -p h1/etc/containers
-  ln -s "$NETPIPE_TEST_PODMAN5/podman" h1/bin
-  export PODMAN_IGNORE_CGROUPSV1_WARNING=1
-  printf '[storage]\ndriver = "vfs"\ngraphroot = "/var/lib/containers"\nrunroot = "/run/containers"\n' >h1/etc/containers/storage.conf
-  echo '{"default": [{"type": "insecureAcceptAnything"}]}' >h1/etc/containers/policy.json
-  cat >h1/etc/containers/containers.conf <<END
-[containers]
-default_ulimits = ["nofile=1024:1024", "nproc=4096:4096"]
-[engine]
-cgroup_manager = "cgroupfs"
-conmon_path = ["$NETPIPE_TEST_PODMAN5/conmon"]
-events_logger = "file"
-helper_binaries_dir = ["$NETPIPE_TEST_PODMAN5"]
-lock_type = "file"
-runtime = "runc"
-[network]
-network_backend = "netavark"
-END
-  here mkdir -p /usr/local/libexec/netavark /run/podman
-  here ln -s /usr/local/bin/netpipe /usr/local/libexec/netavark
-  here podman import -q "$WORK/image.tar" localhost/busybox
-  daemon h1 podman podman system service --time 0
-  eventually here curl -fsS --unix-socket /run/podman/podman.sock http://engine/_ping
-}
-
 containers_of_podman_own_their_inside() {
   local entry engine=podman
   # shellcheck disable=SC2317 # `inside` calls it
@@ -207,6 +181,81 @@ containers_of_podman_own_their_inside() {
   # BusyBox sets a MAC through a packet socket, and Podman grants no NET_RAW by default.
   for entry in netavark annotation; do start_pair $entry "${admin[@]}" --cap-add NET_RAW; done
   owners_keep_their_inside
+}
+
+# A hook repeats its request at each `up`, and a network's change reaches all of its containers.
+an_owner_neither_loses_its_changes_to_a_request_nor_blocks_one() {
+  local before link
+  create_lan
+  here netpipe network add lan --bridge br0 --subnet 10.0.0.0/24
+  serve vpn --network none --cap-add NET_ADMIN
+  for link in net:lan macvlan:eth0; do
+    here netpipe attach vpn $link 10.0.0.10/24@10.0.0.254 -i eth1
+    here docker exec vpn sh -ec 'ip link set eth1 down; ip link set eth1 name wan; ip link set wan address 02:00:00:00:00:77 up
+      ip link add tun0 type bridge; ip link set tun0 up; ip route add 0.0.0.0/1 dev tun0'
+    before=$(describe_vpn)
+
+    shows ^unchanged here netpipe attach vpn $link 10.0.0.10/24@10.0.0.254 -i eth1
+    shows ^unchanged here netpipe attach vpn $link 10.0.0.10/24@10.0.0.254 -i eth1 --exact
+    if [[ $link == net:lan ]]; then
+      here netpipe network add lan --bridge br0 --subnet 10.0.0.0/24 --port-security --exact
+      shows '^table netdev' here nft list tables
+    fi
+    status_is_quiet
+    diff <(echo "$before") <(describe_vpn)
+
+    here netpipe detach vpn
+    omits wan inside vpn ip link
+    inside vpn ip link del tun0
+  done
+}
+
+describe_vpn() { inside vpn sh -c 'ip -o link show wan | cut -d" " -f1,2; ip -4 -o address; ip -4 route'; }
+
+# An empty bridge stands for the tunnel. Its metric is above netpipe's.
+tunnel='ip link add tun0 type bridge; ip link set tun0 up; ip route del default; ip route add default dev tun0 metric 50'
+
+uses_only_the_tunnel() { [[ $(inside "$1" ip route show default | xargs) == 'default dev tun0 scope link metric 50' ]]; }
+
+no_change_leads_an_owner_past_its_tunnel() {
+  create_lan
+  here netpipe network add lan --bridge br0 --subnet 10.0.0.0/24 --gateway 10.0.0.254 --default-route
+  serve vpn --network none --cap-add NET_ADMIN
+  serve control --network none
+  here netpipe attach vpn net:lan 10.0.0.10/24 -i eth1
+  here netpipe attach control net:lan 10.0.0.11/24
+  here docker exec vpn sh -ec "$tunnel"
+
+  here netpipe network add lan --bridge br0 --subnet 10.0.0.0/24 --gateway 10.0.0.253 --default-route --exact
+  shows 'via 10.0.0.253' inside control ip route
+  uses_only_the_tunnel vpn
+
+  here ip link del "$(find_host_end vpn)"
+  eventually shows 10.0.0.10 inside vpn ip address
+  uses_only_the_tunnel vpn
+
+  here docker exec vpn sh -ec 'ip link set eth1 down; ip link set eth1 name wan up'
+  here netpipe attach vpn net:lan 10.0.0.10/24 -i eth1 --mtu 1400 --exact
+  shows 'mtu 1400' inside vpn ip link show eth1
+  uses_only_the_tunnel vpn
+  shows 'vpn. has NET_ADMIN' here sh -c '! netpipe check 2>&1'
+}
+
+the_capability_counts_as_the_engine_has_granted_it() {
+  local name setpriv=(/host/lib/x86_64-linux-gnu/ld-linux-x86-64.so.2 --library-path /host/lib/x86_64-linux-gnu /host/bin/setpriv)
+  local link=(--network none --device netpipe/net=label --label 'netpipe.attach=br0 10.0.0.10/24@10.0.0.254')
+  create_lan
+  here docker run -d --name dropped "${link[@]}" --cap-add NET_ADMIN -v /usr:/host:ro nginx \
+    sh -ec "$tunnel; exec ${setpriv[*]} --bounding-set -net_admin sleep 1000"
+  by_attach shared 10.0.0.11
+  here docker run -d --network container:shared --pid container:shared --cap-add NET_ADMIN nginx sh -ec "$tunnel; exec sleep 1000"
+  by_attach sandboxed 10.0.0.12 --security-opt seccomp=unconfined
+  here docker exec -d sandboxed unshare -Urpf sleep 1000
+  eventually shows 'unshare' here docker top sandboxed
+
+  for name in dropped shared; do eventually uses_only_the_tunnel $name; done
+  await_repairs sandboxed
+  for name in dropped shared; do uses_only_the_tunnel $name; done
 }
 
 a_restarted_owner_is_configured_again() {

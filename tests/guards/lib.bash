@@ -25,6 +25,35 @@ start_netpipe() {
   start_agent "$machine"
 }
 
+# install_podman [COMMAND…]: the command runs before Podman's first start.
+# shellcheck disable=SC2120 # some scenes pass one
+install_podman() {
+  mkdir -p h1/etc/containers
+  ln -s "$NETPIPE_TEST_PODMAN5/podman" h1/bin
+  export PODMAN_IGNORE_CGROUPSV1_WARNING=1
+  printf '[storage]\ndriver = "vfs"\ngraphroot = "/var/lib/containers"\nrunroot = "/run/containers"\n' >h1/etc/containers/storage.conf
+  echo '{"default": [{"type": "insecureAcceptAnything"}]}' >h1/etc/containers/policy.json
+  cat >h1/etc/containers/containers.conf <<END
+[containers]
+default_ulimits = ["nofile=1024:1024", "nproc=4096:4096"]
+[engine]
+cgroup_manager = "cgroupfs"
+conmon_path = ["$NETPIPE_TEST_PODMAN5/conmon"]
+events_logger = "file"
+helper_binaries_dir = ["$NETPIPE_TEST_PODMAN5"]
+lock_type = "file"
+runtime = "runc"
+[network]
+network_backend = "netavark"
+END
+  "$@"
+  here mkdir -p /usr/local/libexec/netavark /run/podman
+  here ln -s /usr/local/bin/netpipe /usr/local/libexec/netavark
+  here podman import -q "$WORK/image.tar" localhost/busybox
+  daemon h1 podman podman system service --time 0
+  eventually here curl -fsS --unix-socket /run/podman/podman.sock http://engine/_ping
+}
+
 # add_network NAME [OPTION…]: registers a tenant network, and waits until Docker has it.
 add_network() {
   here netpipe network add "$@"

@@ -18,13 +18,14 @@ a_routed_tenant_gets_its_router_and_dns() {
 
   up 'attach web net:red -i eth1 -p 80:7'
   await_cleanup
+  # Once the sidecar has stopped, `status` cannot know that `db` is meant to have no link.
+  is_well
   compose stop netpipe
   shows 'nameserver 10.40.0.1' list_servers shop-web-1
   omits 10.30.0.1 list_servers shop-web-1
   omits 10.30.0.1 list_servers shop-db-1
   eventually shows hello sh -c 'echo hello | timeout 5 busybox nc 192.0.2.1 80'
-  is_well
-  omits hook-failed here netpipe status --json
+  omits hook-failed print_status --json
 }
 
 # A router in the sidecar's own /run/netns would hold the tenant's VNI.

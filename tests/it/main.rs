@@ -34,6 +34,7 @@ mod plugin;
 mod port_security;
 mod released;
 mod rules;
+mod scenes;
 mod services;
 mod shared_store;
 mod tenants;

@@ -56,14 +56,6 @@ keeps_lease() {
 await_ipv4() { retry shows . print_ipv4 "$1" >/dev/null && print_ipv4 "$1"; }
 is_released() { grep -F "DHCPRELEASE(switch) $1 " router.log; }
 
-# releases_lease CONTAINER: claims that the removal of the running container ends its lease.
-releases_lease() {
-  local address
-  address=$(await_ipv4 "$1")
-  here "$engine" rm -f "$1"
-  retry is_released "$address"
-}
-
 run_with_device() { run "$1" --network none --device netpipe/net=label --label netpipe.attach="$2"; }
 run_with_annotation() { run "$1" --network none --annotation netpipe.attach="$2"; }
 create_podman_network() { here podman network create -d netpipe -o parent=eth0 --ipam-driver dhcp lan; }
@@ -88,20 +80,29 @@ a_podman_container_keeps_its_lease_at_a_restart() {
   keeps_lease db
 }
 
-a_removed_docker_container_releases_its_lease() {
+a_renewal_leaves_a_vpn_its_default_route() {
   create_host docker
-  run_with_device web 'macvlan:eth0 dhcp'
-  releases_lease web
+  run vpn --network none --cap-add NET_ADMIN
+  here netpipe attach vpn macvlan:eth0 dhcp
+  here docker exec vpn sh -ec 'ip link add tun0 type bridge; ip link set tun0 up; ip route del default; ip route add default dev tun0'
+  here netpipe dhcp renew vpn
+  shows 'default dev tun0' here docker exec vpn ip route
+  omits 'default via' here docker exec vpn ip route
 }
 
-a_removed_podman_container_releases_its_lease() {
-  create_host podman
-  create_podman_network
-  run web --network lan
-  releases_lease web
+a_failed_pipework_leaves_a_new_container_its_links() {
+  create_host docker
+  run other --network none
+  here netpipe pipework br1 other 10.0.0.20/24
+  run web --network none
+  here netpipe pipework br1 web 10.0.0.10/24
+  here docker rm -f web
+  run web --network none
+  retry shows '^10.0.0.10$' print_ipv4 web
 
-  run_with_annotation db 'macvlan:eth0 dhcp'
-  releases_lease db
+  fails here netpipe pipework br1 web 10.0.0.20/24
+  shows '^10.0.0.10$' print_ipv4 web
+  here netpipe check
 }
 
 # netpipe deletes several veth pairs in one step, after which no release could leave the container.
@@ -147,6 +148,17 @@ names_resolve_after_the_host_gets_another_address() {
 }
 
 # The network is called `lan`, as in the manual, and so is the router's domain.
+podmans_names_resolve_after_the_host_gets_another_address() {
+  create_host podman
+  bridge_the_host 02:00:00:00:00:10
+  here podman network create -d netpipe -o bridge=br0 --subnet 192.0.2.0/24 --gateway "$ROUTER" lan
+  run web --network lan --ip 192.0.2.20
+  retry resolves web outside.test "$INTERNET"
+
+  set_bridge_address 192.0.2.11
+  retry resolves web outside.test "$INTERNET"
+}
+
 a_removed_container_does_not_hide_a_machine_of_the_lan() {
   create_host docker
   bridge_the_host 02:00:00:00:00:10

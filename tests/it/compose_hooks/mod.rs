@@ -19,22 +19,26 @@ const RELEASE_0_5: &str = "NETPIPE_TEST_RELEASE_0_5";
 const LONGEST_SCENE: Duration = Duration::from_secs(900);
 
 /// The programs that a scene runs.
-struct ScenePrograms {
-    netpipe: String,
+pub struct ScenePrograms {
+    pub netpipe: String,
     /// The variable with the path of Compose.
-    compose: &'static str,
+    pub compose: &'static str,
     /// The variables with the paths of other downloads.
-    downloads: &'static [&'static str],
+    pub downloads: &'static [&'static str],
 }
 
 impl ScenePrograms {
-    /// The PID namespace ends all processes that the scene has started.
     fn run_scene(&self, scene: &str, arguments: &[String]) -> Run {
-        let script = format!("tests/hooks/{scene}.sh");
-        let mut words = vec!["--pid", "--fork", "--kill-child", "--mount-proc", &script];
+        self.run_script(&format!("tests/hooks/{scene}.sh"), arguments)
+    }
+
+    /// The PID namespace ends all processes that the scene has started.
+    pub fn run_script(&self, script: &str, arguments: &[String]) -> Run {
+        let mut words = vec!["--pid", "--fork", "--kill-child", "--mount-proc", script];
         words.extend(arguments.iter().map(String::as_str));
         let directory = Path::new(&self.netpipe).parent().unwrap().display();
-        let engine = "NETPIPE_ENGINE_PATH";
+        let optional = ["NETPIPE_ENGINE_PATH", "NETPIPE_TEST_PIPEWORK"];
+        let optional = optional.map(|name| Some((name, env::var_os(name)?)));
 
         let host = Host::new();
         let call = Call::new(host.place(), "unshare", words.as_slice())
@@ -46,9 +50,9 @@ impl ScenePrograms {
             .env("HOME", host.directory())
             .env("DISPOSABLE_HOST", "yes")
             .env("NETPIPE_TEST_COMPOSE", provided(self.compose))
-            .envs(env::var_os(engine).map(|path| (engine, path)))
+            .envs(optional.into_iter().flatten())
             .envs(self.downloads.iter().map(|&name| (name, provided(name))));
-        Run::wait(call.spawn_piped(), &script, LONGEST_SCENE)
+        Run::wait(call.spawn_piped(), script, LONGEST_SCENE)
     }
 }
 

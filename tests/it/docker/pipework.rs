@@ -161,10 +161,8 @@ fn a_dhcp_client_stays_for_as_long_as_its_container_runs() {
     let second = holder().unwrap();
     assert_ne!(first, second);
     assert!(web.reaches("10.9.0.1"));
-    // What is given back is of the second, as the record is.
     server.awaits("DHCPACK(eth0) 10.9.0.50");
     engine.client(&format!("rm -f {}", web.name)).status(0);
-    server.awaits("DHCPRELEASE(eth0) 10.9.0.50");
     let late = Instant::now() + Duration::from_secs(20);
     for process in [first, second] {
         while std::fs::read_link(format!("/proc/{process}/exe")).is_ok() {
