@@ -6,3 +6,4 @@ pub mod repair;
 pub mod resolver;
 pub mod transaction;
 pub mod update;
+pub mod update_steps;

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use super::resolver;
 use super::transaction::{self, Reservation};
-use crate::link::update_steps::{self, LinkUpdate};
+use super::update_steps::{self, LinkUpdate};
 use crate::link::{displaced, nic};
 use crate::{fabric_port, inspect, publish};
 use netpipe_base::{Error, Kind, Result};

@@ -8,5 +8,4 @@ pub mod ovs_side;
 pub mod phys;
 pub mod security;
 pub mod steps;
-pub mod update_steps;
 pub mod veth;

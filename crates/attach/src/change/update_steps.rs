@@ -2,8 +2,8 @@
 
 use ipnetwork::IpNetwork;
 
-use super::{displaced, nic_side, steps};
 use crate::inspect::self_managed::is_site_self_managed;
+use crate::link::{displaced, nic_side, steps};
 use netpipe_base::{Context as _, Error, Kind, Result};
 use netpipe_context::targets::site::Site;
 use netpipe_context::{Context, Origin, links};
