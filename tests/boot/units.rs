@@ -274,9 +274,9 @@ fn names_resolve_after_a_change_of_the_systemd_target() {
 fn a_restart_hands_no_large_range_of_ports_to_systemd() {
     let machine = with_a_container();
     machine.sh("netpipe network add shop; ip netns add sip
-        netpipe attach netns:sip net:shop -p 8080:80 -p 20001-21000:20001-21000/udp");
-    let is_bound = "ss -Hlun sport 21000 | grep . && ss -Hltn sport 8080 | grep .";
-    let socket = "ss -4Hltne sport 8080 | grep -o 'ino:[0-9]*'";
+        netpipe attach netns:sip net:shop -p 5060:5060/udp -p 20001-21000:20001-21000/udp");
+    let is_bound = "ss -Hlun sport 21000 | grep . && ss -Hlun sport 5060 | grep .";
+    let socket = "ss -4Hlune sport 5060 | grep -o 'ino:[0-9]*'";
     let range = "ss -4Hlune sport 21000 | grep -o 'ino:[0-9]*'";
     machine.until(is_bound);
     let before = [socket, range].map(|it| machine.sh(it));

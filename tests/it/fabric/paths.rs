@@ -53,7 +53,10 @@ fn the_remedy_for_a_narrow_path_works_and_prints_no_token() {
     let all = [scene.guest(1, "acme", 5), scene.guest(2, "acme", 6)];
     matrix(&all);
 
-    drop_at_router(&scene, "meta length > 1400");
+    scene.wan.router(
+        "ip link set to2 mtu 1396; nft 'add table inet t; add chain inet t o { type filter hook output priority 0; }; \
+         add rule inet t o icmp type destination-unreachable drop'",
+    );
     tells(&scene, 2, &["netpipe fabric init --mtu 1400"]);
     let remedy = scene.does(2, "fabric init --mtu 1400");
     assert!(!remedy.out.contains("npf1-"), "{}", remedy.out);

@@ -36,13 +36,6 @@ impl<'a> Agent<'a> {
         agent
     }
 
-    /// Whether one of its descriptors has this name in /proc.
-    pub(super) fn has_open(&self, name: &str) -> bool {
-        let all = std::fs::read_dir(format!("/proc/{}/fd", self.process.id())).unwrap();
-        let mut names = all.filter_map(|entry| entry.ok()?.path().read_link().ok());
-        names.any(|one| one.as_os_str() == name)
-    }
-
     /// Reads on until an event of that kind about that target.
     pub(super) fn awaits(&mut self, event: &str, target: &str) {
         let mut line = String::new();

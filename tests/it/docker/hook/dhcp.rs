@@ -96,23 +96,13 @@ fn without_a_lease_or_a_server_it_starts_again_and_the_agent_adds_the_address() 
         }
     };
     let name = ready.name("web");
-    // Only a holder that was there before the container's end releases its lease.
-    until("the agent does not hold the lease", || {
-        let sockets = ready
-            .docker(&["exec", &name, "cat", "/proc/net/packet"])
-            .out;
-        let inodes = sockets
-            .lines()
-            .filter_map(|line| line.split_whitespace().last());
-        let mut sockets = inodes.map(|inode| format!("socket:[{inode}]"));
-        let is_held = sockets.any(|socket| agent.has_open(&socket));
-        is_held
-            .then_some(())
-            .ok_or("it has no socket in the container")
-    });
+    // A running agent would request the lease again.
+    drop(agent);
+    ready.netpipe(&format!("dhcp release {name}"));
     drop(server);
     ready.docker(&["stop", "-t", "2", &name]).status(0);
     has_leases(0);
+    let _agent = Agent::start(&ready);
     ready.docker(&["start", &name]).status(0);
     assert!(!ready.first_words("web").contains("10.7.0."));
     let _server = Server::again(&ready);
