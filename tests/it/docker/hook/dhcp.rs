@@ -16,17 +16,25 @@ struct Server(Child);
 
 impl Server {
     fn start(ready: &Ready) -> Self {
+        Self::start_with_lease(ready, 3600)
+    }
+
+    fn start_with_lease(ready: &Ready, seconds: u32) -> Self {
         let bridge = &ready.class;
         ready.netpipe(&format!("bridge add {bridge} --address 10.7.0.1/24"));
-        Self::again(ready)
+        Self::spawn(ready, seconds)
     }
 
     fn again(ready: &Ready) -> Self {
+        Self::spawn(ready, 3600)
+    }
+
+    fn spawn(ready: &Ready, seconds: u32) -> Self {
         let bridge = &ready.class;
         let path = |name: &str| ready.host.directory().join(name).display().to_string();
         let settings = format!(
             "start 10.7.0.100\nend 10.7.0.109\ninterface {bridge}\nlease_file {}\npidfile {}\n\
-             auto_time 1\noption subnet 255.255.255.0\noption lease 3600\n",
+             auto_time 1\noption subnet 255.255.255.0\noption lease {seconds}\nmin_lease 1\n",
             path("leases"),
             path("pid")
         );
@@ -83,26 +91,24 @@ fn a_lease_is_there_at_the_start_and_kept_by_a_process_of_its_own() {
 #[test]
 fn without_a_lease_or_a_server_it_starts_again_and_the_agent_adds_the_address() {
     let ready = Ready::new();
-    let server = Server::start(&ready);
-    let agent = Agent::start(&ready);
+    let server = Server::start_with_lease(&ready, 20);
+    let _agent = Agent::start(&ready);
     let label = format!("netpipe.attach={} dhcp --dhcp-timeout 10", ready.class);
     ready.run("web", "label", &["--label", &label]).status(0);
     let has_leases = |count: usize| {
         let end = Instant::now() + Duration::from_secs(90);
         let leases = || ready.netpipe("dhcp list --json").json();
-        while leases().as_array().unwrap().len() != count {
+        let is_valid = |lease: &&serde_json::Value| lease["left"].as_u64() > Some(0);
+        while leases().as_array().unwrap().iter().filter(is_valid).count() != count {
             assert!(Instant::now() < end, "not {count} leases: {}", leases());
             std::thread::sleep(Duration::from_millis(100));
         }
     };
     let name = ready.name("web");
-    // A running agent would request the lease again.
-    drop(agent);
-    ready.netpipe(&format!("dhcp release {name}"));
+    has_leases(1);
     drop(server);
     ready.docker(&["stop", "-t", "2", &name]).status(0);
     has_leases(0);
-    let _agent = Agent::start(&ready);
     ready.docker(&["start", &name]).status(0);
     assert!(!ready.first_words("web").contains("10.7.0."));
     let _server = Server::again(&ready);
